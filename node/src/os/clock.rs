@@ -1,5 +1,6 @@
-//! Time. Ages are measured on a clock that also runs while the machine sleeps and never goes back. Otherwise a wall clock that is set back would
-//! keep files fresh for too long. Log times and hours of the day come from the wall clock.
+//! Clocks. Ages are measured with a monotonic clock that keeps running while the machine is suspended. With the wall
+//! clock, setting the time back would keep cached files fresh for too long. Log timestamps and times of day come from
+//! the wall clock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,40 +14,40 @@ use serde::{Deserialize, Serialize};
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// How long ago `earlier` was; zero when it lies in the future.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// This much earlier.
+    /// Subtracts `by` from this timestamp, saturating at 1970.
     pub fn before(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(u64::try_from(by.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// When this day began, where this machine is.
+    /// Returns the start of this timestamp's day in the local time zone.
     pub fn midnight(self) -> Self {
         let zoned = jiff::Timestamp::from_millisecond(i64::try_from(self.0).unwrap_or(0)).unwrap_or_default();
         let start = zoned.to_zoned(jiff::tz::TimeZone::system()).start_of_day();
         start.map_or(self, |start| Self(u64::try_from(start.timestamp().as_millisecond()).unwrap_or(0)))
     }
 
-    /// To the minute, as the clocks of this place show it: `2026-11-01 09:43`.
+    /// Formats the timestamp in the local time zone, to the minute: `2026-11-01 09:43`.
     pub fn local_minute(self) -> String {
         let zoned = jiff::Timestamp::from_millisecond(i64::try_from(self.0).unwrap_or(0)).unwrap_or_default();
         zoned.to_zoned(jiff::tz::TimeZone::system()).strftime("%Y-%m-%d %H:%M").to_string()
     }
 
-    /// Whole seconds since 1970-01-01 UTC.
+    /// Returns the number of whole seconds since 1970-01-01 UTC.
     pub fn unix_seconds(self) -> u64 {
         self.0 / 1000
     }
 
-    /// For formatting.
+    /// Converts the timestamp to a `SystemTime`, which the date formatting functions require.
     pub fn to_system_time(self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.0)
     }
 
-    /// The time of a date in a header; dates before 1970 count as 1970.
+    /// Converts a `SystemTime`, such as a date parsed from a header. Dates before 1970 become 1970.
     pub fn from_system_time(time: SystemTime) -> Self {
         Self(time.duration_since(UNIX_EPOCH).map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)))
     }
@@ -59,13 +60,13 @@ impl std::ops::Add<Duration> for Timestamp {
     }
 }
 
-/// How often the wall clock is looked at, in milliseconds.
+/// Interval between checks of the wall clock for a forward jump, in milliseconds.
 const LOOK_EVERY: u64 = 1000;
 
-/// Steps of the wall clock that are shorter than this are left to it, in milliseconds.
+/// Forward jumps of the wall clock that are shorter than this many milliseconds are ignored.
 const STEP_MIN: u64 = 1000;
 
-/// The source of all time in the program. Cheap to clone.
+/// The source of all timestamps in the program. Cloning it is cheap.
 #[derive(Debug, Clone)]
 pub struct Clock(Source);
 
@@ -75,7 +76,8 @@ enum Source {
     Manual(Arc<AtomicU64>),
 }
 
-/// The time since the machine was started, asleep or awake, and when that was. All in milliseconds.
+/// State of the monotonic clock, in milliseconds: the wall-clock time of the boot, and the uptime at which the wall
+/// clock was last checked.
 #[derive(Debug)]
 struct Running {
     started_at: AtomicU64,
@@ -87,8 +89,10 @@ impl Running {
         Self { started_at: wall.0.saturating_sub(up).into(), looked_at: up.into() }
     }
 
-    /// A machine without a battery for its clock starts in the past, and learns the time later: that is followed at once. When the wall
-    /// clock is put back, this one goes on: there are ages to be measured.
+    /// Returns the boot time plus the uptime `up`.
+    ///
+    /// Forward jumps of the wall clock are followed, because a machine without a clock battery boots with a time in the
+    /// past and corrects it later. Backward jumps are ignored, so that ages keep increasing.
     fn now(&self, up: u64, wall: impl FnOnce() -> Timestamp) -> Timestamp {
         let looked_at = self.looked_at.load(Ordering::Relaxed);
         let is_due = up >= looked_at.saturating_add(LOOK_EVERY);
@@ -104,29 +108,29 @@ impl Running {
     }
 }
 
-/// Milliseconds since the machine was started. `Instant` would leave out those that it has slept.
+/// Returns the milliseconds since boot, including time spent suspended, which `Instant` would omit.
 fn up() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
     u64::try_from(time.tv_sec).unwrap_or(0) * 1000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000
 }
 
-#[allow(clippy::disallowed_methods)] // This is the one place that reads it.
+#[allow(clippy::disallowed_methods)] // Timestamps read the wall clock only through this function.
 fn wall() -> Timestamp {
     Timestamp::from_system_time(SystemTime::now())
 }
 
 impl Clock {
-    /// The machine's clock.
+    /// Creates a clock that follows the system time.
     pub fn system() -> Self {
         Self(Source::System(Arc::new(Running::new(up(), wall()))))
     }
 
-    /// A clock that stands still until it is advanced, for tests.
+    /// Creates a clock for tests that moves only when `advance` is called.
     pub fn manual(at: Timestamp) -> Self {
         Self(Source::Manual(Arc::new(AtomicU64::new(at.0))))
     }
 
-    /// Now, to measure ages by. Never goes back.
+    /// Returns the current time for measuring ages. The value never decreases.
     pub fn now(&self) -> Timestamp {
         match &self.0 {
             Source::System(running) => running.now(up(), wall),
@@ -134,7 +138,7 @@ impl Clock {
         }
     }
 
-    /// Returns the time of the machine's clock, for people and for hours of the day. It may be put back.
+    /// Returns the wall-clock time, for display and for times of day. Unlike `now`, it can jump backwards.
     pub fn wall(&self) -> Timestamp {
         match &self.0 {
             Source::System(_) => wall(),
@@ -142,7 +146,7 @@ impl Clock {
         }
     }
 
-    /// Moves a manual clock on; does nothing to the system's.
+    /// Advances a manual clock. Has no effect on the system clock.
     pub fn advance(&self, by: Duration) {
         if let Source::Manual(at) = &self.0 {
             at.fetch_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -150,7 +154,8 @@ impl Clock {
     }
 }
 
-/// The date of an answer as headers have it (RFC 9110 5.6.7), by the machine's clock as it is set now. It is written once a second.
+/// Caches the value of the `Date` response header (RFC 9110 5.6.7). The value comes from the wall clock and is
+/// formatted at most once per second.
 #[derive(Debug, Default)]
 pub struct HttpDate {
     text: String,
@@ -158,7 +163,7 @@ pub struct HttpDate {
 }
 
 impl HttpDate {
-    #[allow(clippy::disallowed_methods)] // Others are to see the time that this machine believes it is.
+    #[allow(clippy::disallowed_methods)] // The `Date` header must show the system's wall-clock time.
     pub fn text(&mut self, now: Timestamp) -> &str {
         if now >= self.until {
             let time = SystemTime::now();
@@ -168,7 +173,7 @@ impl HttpDate {
         &self.text
     }
 
-    /// The date of what was said so long ago, by the same clock.
+    /// Formats the wall-clock time of `age` ago as an HTTP date.
     pub fn before(age: Duration) -> String {
         httpdate::fmt_http_date(wall().before(age).to_system_time())
     }
@@ -206,7 +211,7 @@ mod tests {
     #[test]
     fn a_clock_that_is_put_right_is_followed_forward_and_never_back() {
         const YEAR: u64 = 365 * 86_400_000;
-        // In 1970, half a minute after the start.
+        // The machine booted 30 seconds ago, and its wall clock still shows 1970.
         let running = Running::new(30_000, Timestamp(30_000));
         assert_eq!(running.now(31_500, || Timestamp(31_700)), Timestamp(31_500), "that is nothing");
         assert_eq!(running.now(33_000, || Timestamp(56 * YEAR)), Timestamp(56 * YEAR));

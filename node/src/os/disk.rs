@@ -1,4 +1,4 @@
-//! Size, free room and abilities of a file system.
+//! Queries the size, free space and capabilities of a file system.
 
 use std::fs::{self, File};
 use std::io;
@@ -6,36 +6,37 @@ use std::path::Path;
 
 use super::mapping::Mapping;
 
-/// `f_type` of a file system in memory (statfs(2)).
+/// The `f_type` that statfs(2) reports for tmpfs.
 const TMPFS: u64 = 0x0102_1994;
 
-/// Bytes of a file system.
+/// The size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct Space {
     pub total: u64,
-    /// Free for ordinary users.
+    /// Bytes available to unprivileged users.
     pub free: u64,
 }
 
 impl Space {
-    /// Returns the room that is always left free for other programs: a twentieth, at most 1 GiB.
+    /// Returns the disk space that is always left free for other programs: 5% of the total, but at most 1 GiB.
     pub fn reserve(&self) -> u64 {
         (self.total / 20).min(1 << 30)
     }
 }
 
-/// Of the file system that holds `path`.
+/// Returns the size and free space of the file system that contains `path`.
 pub fn space(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     Ok(Space { total: stat.f_blocks * stat.f_frsize, free: stat.f_bavail * stat.f_frsize })
 }
 
-/// Does what lies there take memory?
+/// Returns whether `path` is on a tmpfs, where files consume memory.
 pub fn is_in_memory(path: &Path) -> bool {
     rustix::fs::statfs(path).is_ok_and(|stat| u64::try_from(stat.f_type).is_ok_and(|kind| kind == TMPFS))
 }
 
-/// Can files in this folder be mapped? Some network and FUSE file systems map none. A small file is made for a moment.
+/// Returns whether files in this directory can be memory-mapped, which some network and FUSE file systems do not
+/// support. The check briefly creates a small file.
 pub fn maps_files(folder: &Path) -> io::Result<bool> {
     let path = folder.join(format!("probe-{}", std::process::id()));
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
@@ -48,7 +49,8 @@ pub fn maps_files(folder: &Path) -> io::Result<bool> {
 pub mod tests {
     use super::*;
 
-    /// A folder on the disk where this program lies: the usual one may be in memory, where nothing ever has to be read.
+    /// Creates a temporary directory next to the test binary. The default temporary directory may be a tmpfs, where
+    /// reads never touch a disk.
     pub fn folder_on_disk() -> tempfile::TempDir {
         tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
     }

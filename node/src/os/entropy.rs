@@ -1,8 +1,8 @@
-//! Randomness that decides nothing secret: where a sample begins.
+//! Non-cryptographic randomness, used for example to choose where a sample starts.
 
 use std::hash::{BuildHasher, RandomState};
 
-/// Unpredictable enough to draw samples; not for secrets.
+/// Returns random bytes that are good enough for sampling. Do not use them for secrets.
 pub fn random_bytes() -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&RandomState::new().hash_one(0).to_le_bytes());

@@ -1,4 +1,5 @@
-//! Attempts of which each has a head start before the next one begins beside it: whoever is slow is neither waited for nor given up.
+//! Hedged attempts. Each attempt gets a head start, after which the next one starts concurrently. A slow attempt
+//! therefore does not block the others, but it can still succeed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-/// See the module head. What is still going on when it is dropped is let go.
+/// Runs attempts concurrently with staggered starts. Dropping it cancels the attempts that are still running.
 pub struct InTurn<'a, T> {
     head_start: Duration,
     waiting: VecDeque<BoxFuture<'a, T>>,
@@ -18,7 +19,8 @@ impl<'a, T> InTurn<'a, T> {
         Self { head_start, waiting: attempts.into_iter().collect(), begun: FuturesUnordered::new() }
     }
 
-    /// Returns the next result of any of them. Another call says that the last result was of no use: the next one begins at once.
+    /// Returns the result of whichever attempt finishes next, or `None` when all have finished. Calling it again
+    /// implies that the previous result was unusable, so the next attempt starts immediately.
     pub async fn next(&mut self) -> Option<T> {
         loop {
             self.begun.extend(self.waiting.pop_front());
@@ -36,12 +38,12 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::time::Instant;
 
-    /// Returns the results of sources that take so long each, and their times in seconds.
+    /// Runs attempts with the given durations. Returns the index and finishing time, in seconds, of each attempt.
     async fn came(seconds: &[u64]) -> Vec<(usize, u64)> {
         let start = Instant::now();
         let ask = |(i, seconds): (usize, &u64)| {
             let time = Duration::from_secs(*seconds);
-            // It begins when it is asked, not before.
+            // The async block delays the start of the timer until the attempt is first polled.
             async move { tokio::time::sleep(time).await }.map(move |()| i).boxed()
         };
         let mut sources = InTurn::new(Duration::from_secs(3), seconds.iter().enumerate().map(ask));

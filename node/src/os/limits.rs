@@ -1,17 +1,18 @@
-//! How much of the machine this process may use: services and containers have limits of their own.
+//! Determines how much memory this process can use, taking the limits of services and containers into account.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Files with the limits of a control group: `memory.max` and `memory.high` of version 2, the last of version 1.
+/// Files that hold the memory limits of a cgroup. The first two belong to cgroup v2, the last to cgroup v1.
 const MEMORY_LIMITS: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
-/// Bytes of memory that this process may use: those of the machine, or fewer where a control group around it has a limit.
+/// Returns the bytes of memory available to this process: the machine's RAM, or the lowest limit of an enclosing cgroup
+/// if that is smaller.
 pub fn memory() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let kernel = rustix::system::sysinfo();
     let machine = (kernel.totalram as u64).saturating_mul(kernel.mem_unit.into());
-    // A container may see a file of its own there, and a service none.
+    // A container may have its own `/proc/meminfo` with a lower total. A sandboxed service may not see the file.
     let container = read(Path::new("/proc/meminfo")).and_then(|text| total_memory(&text));
     let groups = match (read(Path::new("/proc/self/cgroup")), read(Path::new("/proc/self/mountinfo"))) {
         (Some(groups), Some(mounts)) => lowest_limit(&groups, &mounts, read),
@@ -20,13 +21,13 @@ pub fn memory() -> u64 {
     [container, groups].into_iter().flatten().fold(machine, u64::min)
 }
 
-/// `MemTotal` of `/proc/meminfo`, in bytes.
+/// Parses `MemTotal` from the contents of `/proc/meminfo` and returns it in bytes.
 fn total_memory(meminfo: &str) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// The lowest limit of the control groups that this process is in, up to the outermost that can be seen from here.
+/// Returns the lowest memory limit of this process's cgroup and all of its visible ancestors.
 fn lowest_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let mounts = mounts.lines().filter_map(Hierarchy::parse);
     let limits = mounts.flat_map(|mount| {
@@ -34,21 +35,21 @@ fn lowest_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<Strin
         let enclosing = group.ancestors().take_while(|at| at.starts_with(&mount.at)).map(PathBuf::from);
         enclosing.collect::<Vec<_>>()
     });
-    // "max" stands for no limit.
+    // A file that contains "max" sets no limit. It is skipped because it does not parse as a number.
     let limits = limits.flat_map(|group| MEMORY_LIMITS.map(|name| group.join(name)));
     limits.filter_map(|path| read(&path)?.trim().parse().ok()).min()
 }
 
-/// A mounted hierarchy of control groups that may limit memory.
+/// A mounted cgroup hierarchy that can limit memory.
 struct Hierarchy {
     at: PathBuf,
-    /// The group that is seen there, of all that the kernel knows.
+    /// The cgroup that appears at the mount point, as a path in the kernel's full hierarchy.
     root: PathBuf,
     is_unified: bool,
 }
 
 impl Hierarchy {
-    /// Of a line of `/proc/self/mountinfo`.
+    /// Parses a line of `/proc/self/mountinfo`. Returns `None` unless the mount is a cgroup that can limit memory.
     fn parse(line: &str) -> Option<Self> {
         let (mount, kind) = line.split_once(" - ")?;
         let mut mount = mount.split(' ').skip(3);
@@ -62,8 +63,8 @@ impl Hierarchy {
         Some(Self { at, root, is_unified })
     }
 
-    /// Returns the folder with the limits of this process's own group, by `/proc/self/cgroup`. In a container that group may be the one
-    /// that is mounted, though its name is another there.
+    /// Returns the directory of this process's cgroup, given the contents of `/proc/self/cgroup`. Falls back to the
+    /// mount point, because a container may have its own cgroup mounted there under a different name.
     fn folder_of(&self, groups: &str) -> PathBuf {
         let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
         let own = lines.find(|(controllers, _)| match self.is_unified {
@@ -97,7 +98,7 @@ mod tests {
         assert_eq!(limit("0::/system.slice/imirror.service\n", UNIFIED, &files), Some(800));
         assert_eq!(limit("0::/system.slice/imirror.service\n", UNIFIED, &files[..2]), Some(900));
         assert_eq!(limit("0::/\n", UNIFIED, &files), None);
-        // The group lies outside of what this process can see.
+        // The process's cgroup is outside the visible part of the hierarchy.
         assert_eq!(limit("0::/../x\n", UNIFIED, &[("/sys/fs/cgroup/memory.max", "5")]), Some(5));
     }
 

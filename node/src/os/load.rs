@@ -1,11 +1,11 @@
-//! How busy this process keeps the machine.
+//! Measures the CPU load that this process causes.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The part of the machine's processors that this process uses, smoothed.
+/// The smoothed fraction of the machine's CPU capacity that this process uses.
 #[derive(Debug, Default)]
 pub struct Busyness(Mutex<Option<Measured>>);
 
@@ -17,7 +17,7 @@ struct Measured {
 }
 
 impl Busyness {
-    /// Between 0 and 1, over the last seconds; to be asked about once a second.
+    /// Takes a sample and returns the load over the last few seconds, from 0 to 1. Call it about once per second.
     pub fn now(&self) -> f64 {
         let (processor, at) = (time(ClockId::ProcessCPUTime), time(ClockId::Monotonic));
         let mut last = self.0.lock();
@@ -35,7 +35,7 @@ impl Busyness {
     }
 }
 
-/// Half of what was, half of what is.
+/// Computes an exponential moving average in which the new sample has a weight of one half.
 fn smoothed(before: f64, now: f64) -> f64 {
     (before + now.clamp(0.0, 1.0)) / 2.0
 }

@@ -1,9 +1,11 @@
-//! A file mapped into memory, read-only: zero-copy bytes that `sendfile` can recognise by their address.
+//! Read-only memory mappings of files. They provide zero-copy slices that the `sendfile` module recognises by their
+//! address.
 //!
-//! The only file with `unsafe` code. Touching memory without a page behind it ends the process (SIGBUS). That happens when somebody truncates the
-//! file, or when the disk cannot read the page. The store never truncates files, but disks fail. So bytes are sent by `sendfile`, which reports
-//! an error instead, and code that reads them itself calls [`Mapping::read`] first. A range that is still being written is read only after its
-//! writer has published it.
+//! This is the only file with `unsafe` code. Accessing a mapped page that the kernel cannot load kills the process with
+//! SIGBUS. That happens if the file is truncated or the disk cannot read the page. The store never truncates files, but
+//! disks fail. Data is therefore sent with `sendfile`, which returns an error instead, and code that accesses the bytes
+//! directly calls [`Mapping::read`] first. A range that is still being written is read only after its writer has
+//! published it.
 
 #![allow(unsafe_code)]
 
@@ -18,10 +20,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Buf, Bytes};
 use rustix::mm::{MapFlags, ProtFlags};
 
-/// `cachestat(2)`, since Linux 6.5; the number is the same on all architectures that Rust's standard library runs on.
+/// The system call number of `cachestat(2)`, available since Linux 6.5. The number is the same on all architectures
+/// that Rust's standard library supports.
 const CACHESTAT: libc::c_long = 451;
 
-/// One read-only mapping of a whole file, with the file itself. Where nothing could be mapped `base` is null.
+/// A read-only mapping of a file, together with the open file. `base` is null if nothing is mapped.
 #[derive(Debug)]
 pub struct Mapping {
     base: *mut std::ffi::c_void,
@@ -29,35 +32,36 @@ pub struct Mapping {
     file: File,
 }
 
-// SAFETY: the memory is read-only and lives as long as the value; `File` may be shared between threads.
+// SAFETY: the memory is read-only and stays mapped until the value is dropped, and `File` is `Send`.
 unsafe impl Send for Mapping {}
-// SAFETY: as above.
+// SAFETY: the memory is read-only and stays mapped until the value is dropped, and `File` is `Sync`.
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Maps the first `len` bytes of the file, which must be that long. An empty mapping has no address.
+    /// Maps the first `len` bytes of the file, and fails if the file is shorter. An empty mapping has no address.
     pub fn new(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = present(&file, len)?;
         let base = map(&file, len)?;
         Ok(Arc::new(Self { base, len, file }))
     }
 
-    /// The same, where the file can also be read: [`Self::is_mapped`] says whether there is memory. Some file systems map nothing, and a
-    /// process may have only so many mappings.
+    /// Like `new`, but succeeds even if `mmap` fails, for callers that can read the file instead. [`Self::is_mapped`]
+    /// reports whether the file was mapped. Some file systems do not support `mmap`, and the number of mappings per
+    /// process is limited.
     pub fn if_possible(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = present(&file, len)?;
         let base = map(&file, len).unwrap_or(std::ptr::null_mut());
         Ok(Arc::new(Self { base, len, file }))
     }
 
-    /// The same with a copy of the bytes where the file cannot be mapped.
+    /// Like `new`, but copies the contents into memory if the file cannot be mapped.
     pub fn or_copy(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = present(&file, len)?;
         let base = map(&file, len).or_else(|_| copy(&file, len))?;
         Ok(Arc::new(Self { base, len, file }))
     }
 
-    /// Can its bytes be had without reading the file?
+    /// Returns whether the contents are accessible as memory, without a `read` call on the file.
     pub fn is_mapped(&self) -> bool {
         self.len == 0 || !self.base.is_null()
     }
@@ -74,7 +78,8 @@ impl Mapping {
         &self.file
     }
 
-    /// A slice that keeps the mapping alive; empty when the range is not inside, or nothing is mapped.
+    /// Returns a slice that keeps the mapping alive. The slice is empty if the range is out of bounds or the file is
+    /// not mapped.
     pub fn bytes(self: &Arc<Self>, range: Range<u64>) -> Bytes {
         match (usize::try_from(range.start), usize::try_from(range.end)) {
             (Ok(start), Ok(end)) if start < end && end <= self.as_slice().len() => {
@@ -87,14 +92,16 @@ impl Mapping {
         }
     }
 
-    /// Returns the offset in the file of the memory at `pointer`, if it is of this mapping.
+    /// Returns the file offset that corresponds to `pointer`, or `None` if it points outside this mapping.
     pub fn offset_of(&self, pointer: *const u8) -> Option<u64> {
         let offset = (pointer as usize).checked_sub(self.base as usize)?;
         (offset < self.as_slice().len()).then_some(offset as u64)
     }
 
-    /// Does the range lie in the page cache, so that sending it waits for no disk? A kernel before Linux 6.5 is asked for some
-    /// pages only, one every 256 KiB and the last: what was read together mostly goes together.
+    /// Returns whether the range is in the page cache, so that sending it will not block on the disk.
+    ///
+    /// Before Linux 6.5, only one page every 256 KiB and the last page are checked. This is usually enough, because
+    /// pages that were read together tend to be evicted together.
     pub fn is_resident(&self, range: Range<u64>) -> bool {
         let range = range.start..range.end.min(self.len());
         if range.is_empty() || !self.is_mapped() {
@@ -107,18 +114,19 @@ impl Mapping {
         }
     }
 
-    /// How many pages of the range are in the page cache: one call for all of them, and a step for each folio. Nothing where
-    /// the kernel does not tell.
+    /// Returns how many pages of the range are in the page cache, or `None` if `cachestat` is unavailable. This takes
+    /// one system call, whose cost grows with the number of folios rather than pages.
     fn cached_pages(&self, range: &Range<u64>) -> Option<u64> {
         static IS_KNOWN: AtomicBool = AtomicBool::new(true);
         if !IS_KNOWN.load(Ordering::Relaxed) {
             return None;
         }
-        // `struct cachestat_range` and `struct cachestat` of linux/mman.h; the first word of the latter is `nr_cache`.
+        // The arrays stand for `struct cachestat_range` and `struct cachestat` from linux/mman.h. The first field of
+        // `struct cachestat` is `nr_cache`.
         let asked = [range.start, range.end - range.start];
         let mut told = [0_u64; 5];
         let file = self.file.as_raw_fd();
-        // SAFETY: both are of the size that the kernel reads and writes, and live during the call.
+        // SAFETY: both arrays have the size of the kernel's structures and outlive the call.
         let done = unsafe { libc::syscall(CACHESTAT, file, asked.as_ptr(), told.as_mut_ptr(), 0) };
         if done != 0 {
             IS_KNOWN.store(false, Ordering::Relaxed);
@@ -127,9 +135,10 @@ impl Mapping {
         Some(told[0])
     }
 
-    /// Brings the range into the page cache without copying it, as `sendfile` to a client would: the kernel's read-ahead takes large
-    /// folios, which are cheaper to send than the single pages that a hint (`fadvise`) brings. Waits for the disk. An error is one
-    /// of the disk, or of a file that has been cut.
+    /// Loads the range into the page cache by sending it to `/dev/null`. Blocks on the disk.
+    ///
+    /// `sendfile` copies nothing and triggers read-ahead, which allocates large folios. Those are cheaper to send than
+    /// the single pages that `fadvise` loads. An error means that the disk failed or the file was truncated.
     pub fn read_in(&self, range: Range<u64>) -> io::Result<()> {
         let nowhere = File::options().write(true).open("/dev/null")?;
         let mut at = range.start;
@@ -142,10 +151,11 @@ impl Mapping {
         Ok(())
     }
 
-    /// A part of the file as memory that can be touched: what is not there is read first, which may wait for the disk.
+    /// Returns a range of the file as a slice that is safe to access. Missing pages are loaded first, which can block
+    /// on the disk.
     ///
     /// # Errors
-    /// The disk does not give it back, the file has been cut, or the range is not inside.
+    /// Fails if the disk cannot read the data, the file was truncated, or the range is out of bounds.
     pub fn read(&self, range: Range<usize>) -> io::Result<&[u8]> {
         let bytes = self.as_slice().get(range.clone()).ok_or(io::ErrorKind::UnexpectedEof)?;
         if !self.is_up_to_date(&range) {
@@ -154,8 +164,8 @@ impl Mapping {
         Ok(bytes)
     }
 
-    /// Is all of the range in memory as the disk has it? Unlike [`Self::is_resident`] this also knows the pages that stayed empty because
-    /// the disk did not give them back, and looks at each.
+    /// Returns whether every page of the range is in memory and holds valid data. Unlike [`Self::is_resident`], this
+    /// checks each page and detects pages that are cached but empty because the disk read failed.
     pub fn is_up_to_date(&self, range: &Range<usize>) -> bool {
         let (page, end) = (rustix::param::page_size(), range.end.min(self.len));
         let from = range.start / page * page;
@@ -163,7 +173,7 @@ impl Mapping {
             return self.is_mapped();
         }
         let mut state = vec![0; (end - from).div_ceil(page)];
-        // SAFETY: the pages lie inside the live mapping; `state` has a byte for each.
+        // SAFETY: the pages are within the mapping, and `state` has one byte for each page.
         let told = unsafe { libc::mincore(self.base.byte_add(from), end - from, state.as_mut_ptr()) };
         told == 0 && state.iter().all(|page| page & 1 == 1)
     }
@@ -172,7 +182,7 @@ impl Mapping {
         if self.base.is_null() {
             return &[];
         }
-        // SAFETY: `base` is a live read-only mapping of `len` bytes (see the module head for why it cannot shrink).
+        // SAFETY: `base` points to a valid read-only mapping of `len` bytes, and the store never truncates files.
         unsafe { std::slice::from_raw_parts(self.base.cast::<u8>(), self.len) }
     }
 }
@@ -180,13 +190,13 @@ impl Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         if !self.base.is_null() {
-            // SAFETY: nobody can hold a slice any more: each holds a reference to `self`.
+            // SAFETY: no slice of the mapping remains, because every slice holds a reference to `self`.
             let _ = unsafe { rustix::mm::munmap(self.base, self.len) };
         }
     }
 }
 
-/// The length, if the file has so many bytes.
+/// Converts `len` to `usize`, and fails if the file is shorter than `len` bytes.
 fn present(file: &File, len: u64) -> io::Result<usize> {
     if file.metadata()?.len() < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -198,24 +208,24 @@ fn map(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void> {
     if len == 0 {
         return Ok(std::ptr::null_mut());
     }
-    // SAFETY: a fresh mapping at an address of the kernel's choice aliases nothing.
+    // SAFETY: the kernel chooses the address of the new mapping, so it cannot overlap existing memory.
     Ok(unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, ProtFlags::READ, MapFlags::SHARED, file, 0)? })
 }
 
 fn copy(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void> {
     let protection = ProtFlags::READ | ProtFlags::WRITE;
-    // SAFETY: as above.
+    // SAFETY: the kernel chooses the address of the new mapping, so it cannot overlap existing memory.
     let base = unsafe { rustix::mm::mmap_anonymous(std::ptr::null_mut(), len, protection, MapFlags::PRIVATE)? };
-    // SAFETY: `len` bytes that nobody else knows of yet.
+    // SAFETY: `base` points to `len` writable bytes, and no other reference to them exists yet.
     let bytes = unsafe { std::slice::from_raw_parts_mut(base.cast::<u8>(), len) };
     file.read_exact_at(bytes, 0).inspect_err(|_| {
-        // SAFETY: nobody holds a part of it.
+        // SAFETY: the mapping has not been shared and is not used after this call.
         let _ = unsafe { rustix::mm::munmap(base, len) };
     })?;
     Ok(base)
 }
 
-/// Returns the offsets that have to be looked at to know about the whole range.
+/// Returns the offsets at which to sample the range: one every 256 KiB, and the last byte.
 fn samples(range: Range<u64>) -> impl Iterator<Item = u64> {
     let last = range.end.checked_sub(1).filter(|last| *last >= range.start);
     range.step_by(256 * 1024).chain(last)

@@ -1,4 +1,5 @@
-//! The only clock, entropy, `fsync`, memory mappings and raw sockets of the program. Knows nothing of packages.
+//! The interface to the operating system: clocks, randomness, tasks, memory mappings and raw sockets. Other modules
+//! access these only through this one, which has no knowledge of packages.
 
 pub mod clock;
 pub mod disk;

@@ -11,7 +11,8 @@ use ipnet::IpNet;
 use rustix::fs::Mode;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 
-/// A TCP listener; one on `[::]` takes IPv4 too. Where the machine has no IPv6, `[::]` means all of IPv4.
+/// Creates a TCP listener. A listener on `[::]` also accepts IPv4, and falls back to `0.0.0.0` if the machine has no
+/// IPv6.
 pub fn listen_tcp(address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
     let listen = |address: SocketAddr| {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
@@ -32,12 +33,13 @@ pub fn listen_tcp(address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
     }
 }
 
-/// The listener for TCP that the service manager has made for this process (sd_listen_fds(3)), if it has.
+/// Returns the TCP listener that the service manager passed to this process (sd_listen_fds(3)), if any.
 ///
-/// To be asked once, and while the process has one thread: it takes the variables that say so out of the environment.
+/// Call this only once, while the process is still single-threaded, because it removes the socket activation variables
+/// from the environment.
 ///
 /// # Errors
-/// Fails if something else was handed over, or more than one.
+/// Fails if the inherited socket is not a TCP listener, or if there is more than one.
 pub fn inherited_tcp() -> io::Result<Option<std::net::TcpListener>> {
     let mut handed = listenfd::ListenFd::from_env();
     if handed.len() > 1 {
@@ -56,10 +58,10 @@ fn no_ipv6(error: &io::Error) -> bool {
         || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
 }
 
-/// A listening socket in the file system that nobody but this user can ever connect to, whatever the umask.
+/// Creates a Unix socket listener that only this user can connect to, from its creation and regardless of the umask.
 pub fn listen_unix(path: &Path) -> io::Result<tokio::net::UnixListener> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // The kernel gives the file the mode of the socket, less the umask.
+    // `bind` creates the file with the socket's mode minus the umask, so the mode must be restricted first.
     rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
     socket.bind(&SockAddr::unix(path)?)?;
     std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
@@ -68,26 +70,28 @@ pub fn listen_unix(path: &Path) -> io::Result<tokio::net::UnixListener> {
     tokio::net::UnixListener::from_std(socket.into())
 }
 
-/// Returns this machine's address for others: the one from which it would reach them, or, on a network that leads nowhere else, any that it has.
+/// Returns an address at which other machines can reach this one. This is the source address of the default route or,
+/// on an isolated network, the address of any interface.
 pub fn own_address() -> Option<IpAddr> {
     routed_address().or_else(|| outer_address(true))
 }
 
-/// The address from which this machine would reach the world, if it is of use to others; asks the routing table, sends nothing.
+/// Returns the source address of the default route, unless it is a loopback or IPv6 link-local address. This only
+/// queries the routing table and sends no packets.
 pub fn routed_address() -> Option<IpAddr> {
     let towards = |local: &str, remote: &str| {
         let socket = std::net::UdpSocket::bind(local).ok()?;
         socket.connect(remote).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
-    // Addresses that are set aside for documentation (RFC 5737, RFC 3849).
+    // These destinations are reserved for documentation (RFC 5737, RFC 3849).
     let address = towards("0.0.0.0:0", "192.0.2.1:9").or_else(|| towards("[::]:0", "[2001:db8::1]:9"));
-    // A route may be there before an address is.
+    // The route can exist before the interface has a routable address.
     let is_on_one_link = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     address.filter(|ip| !ip.is_loopback() && !is_on_one_link(ip))
 }
 
-/// This machine's addresses now, each with the length of its network's prefix. Loopback is not among them.
+/// Returns the current addresses of this machine with their prefix lengths, excluding loopback.
 pub fn interfaces() -> Vec<IpNet> {
     let net = |interface: if_addrs::Interface| match interface.addr {
         IfAddr::V4(v4) => IpNet::with_netmask(v4.ip.into(), v4.netmask.into()).ok(),
@@ -97,7 +101,7 @@ pub fn interfaces() -> Vec<IpNet> {
     all.filter(|interface| !interface.is_loopback()).filter_map(net).collect()
 }
 
-/// Returns this machine's address for others, by IPv4 or IPv6.
+/// Returns an address at which other machines can reach this one. Prefers IPv4 if `by_ipv4` is set, else IPv6.
 pub fn outer_address(by_ipv4: bool) -> Option<IpAddr> {
     let is_link_local = |ip: IpAddr| match ip {
         IpAddr::V4(v4) => v4.is_link_local(),
@@ -105,27 +109,29 @@ pub fn outer_address(by_ipv4: bool) -> Option<IpAddr> {
     };
     let addresses: Vec<IpAddr> = interfaces().iter().map(IpNet::addr).filter(|ip| !is_link_local(*ip)).collect();
     routed_address().filter(|ip| ip.is_ipv4() == by_ipv4).or_else(|| {
-        // A machine without an address of this family is reached by the other.
+        // If the machine has no address in the preferred family, use one from the other family.
         addresses.iter().find(|ip| ip.is_ipv4() == by_ipv4).or(addresses.first()).copied()
     })
 }
 
-/// Is it an address of this machine? It is when a socket can be bound to it.
+/// Returns whether `address` belongs to this machine, by trying to bind a socket to it.
 pub fn is_local(address: IpAddr) -> bool {
     std::net::UdpSocket::bind((address, 0)).is_ok()
 }
 
-/// The address to which this connection was made: another machine's, where a firewall has redirected it to this one.
+/// Returns the original destination address of a connection. If a firewall redirected the connection here, this is the
+/// address of another machine.
 pub fn destination(stream: &tokio::net::TcpStream) -> Option<IpAddr> {
     let socket = SockRef::from(stream);
     let here = stream.local_addr().ok()?.ip().to_canonical();
-    // The kernel knows another destination only of connections that it tracks and has changed. TPROXY changes none.
+    // The kernel records an original destination only for tracked connections that NAT has rewritten. TPROXY does not
+    // rewrite addresses, so there the local address is the original destination.
     let before = if here.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
     let before = before.ok().and_then(|address| address.as_socket());
     Some(before.map_or(here, |address| address.ip().to_canonical()))
 }
 
-/// Lets this process open as many files as it may; returns how many.
+/// Raises the soft limit on open files to the hard limit, and returns the limit now in effect.
 pub fn raise_file_limit() -> u64 {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let raised = rustix::process::Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -133,8 +139,8 @@ pub fn raise_file_limit() -> u64 {
     rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// A UDP socket, and the bytes of buffer in each direction that the kernel gave of those wished for. One on `[::]` takes IPv4, too;
-/// where the machine has no IPv6, `[::]` means all of IPv4.
+/// Binds a UDP socket and requests send and receive buffers of `buffer` bytes. Returns the socket and the size that the
+/// kernel granted. A socket on `[::]` also accepts IPv4, and falls back to `0.0.0.0` if the machine has no IPv6.
 pub fn bind_udp(address: SocketAddr, buffer: usize) -> io::Result<(std::net::UdpSocket, usize)> {
     let bind = |address: SocketAddr| {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
@@ -143,7 +149,7 @@ pub fn bind_udp(address: SocketAddr, buffer: usize) -> io::Result<(std::net::Udp
         }
         socket.set_recv_buffer_size(buffer)?;
         socket.set_send_buffer_size(buffer)?;
-        // The kernel doubles what it gives, for its own bookkeeping.
+        // The kernel reports twice the granted size, because it includes its bookkeeping overhead.
         let given = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2;
         socket.bind(&address.into())?;
         Ok((socket.into(), given))

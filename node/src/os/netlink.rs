@@ -1,19 +1,21 @@
-//! Asks the kernel by rtnetlink(7) for what `getifaddrs` leaves out. A service need not see the files of `/proc` that say the same.
+//! Queries rtnetlink(7) for address flags that `getifaddrs` omits. `/proc` has the same information, but may be hidden
+//! from a sandboxed service.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 
-/// The kernel sends no more at once.
+/// The maximum size of one netlink datagram from the kernel, in bytes.
 const ANSWER_MAX: usize = 32 * 1024;
 
-/// Lengths of `nlmsghdr`, `ifaddrmsg` and `rtattr`.
+/// The sizes of `nlmsghdr`, `ifaddrmsg` and `rtattr`, in bytes.
 const HEADER: usize = 16;
 const ADDRESS_MESSAGE: usize = 8;
 const ATTRIBUTE: usize = 4;
 
-/// Addresses that are others tomorrow (RFC 8981): only connections from here are made with them. None if the kernel does not tell.
+/// Returns this machine's temporary IPv6 addresses (RFC 8981), which change regularly and are meant only for outgoing
+/// connections. Returns an empty list if the query fails.
 pub fn temporary_addresses() -> Vec<IpAddr> {
     ask().unwrap_or_default()
 }
@@ -30,7 +32,7 @@ fn ask() -> io::Result<Vec<IpAddr>> {
     }
 }
 
-/// All addresses of IPv6.
+/// Builds the request for a dump of all IPv6 addresses.
 fn question() -> [u8; HEADER + ADDRESS_MESSAGE] {
     let mut message = [0; HEADER + ADDRESS_MESSAGE];
     message[..4].copy_from_slice(&((HEADER + ADDRESS_MESSAGE) as u32).to_ne_bytes());
@@ -40,7 +42,7 @@ fn question() -> [u8; HEADER + ADDRESS_MESSAGE] {
     message
 }
 
-/// Adds the temporary addresses of a part of the answer; false after the last part.
+/// Adds the temporary addresses in one datagram of the response to `found`. Returns false if the dump has ended.
 fn read(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
     while let Some((message, rest)) =
         split(part, HEADER, |head| u32::from_ne_bytes([head[0], head[1], head[2], head[3]]))
@@ -54,7 +56,7 @@ fn read(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
     true
 }
 
-/// The address that a message is about, if it is temporary.
+/// Returns the address in an `RTM_NEWADDR` message if it is flagged as temporary.
 fn temporary(message: &[u8]) -> Option<IpAddr> {
     let is_temporary = u32::from(*message.get(2)?) & libc::IFA_F_TEMPORARY != 0;
     let mut attributes = message.get(ADDRESS_MESSAGE..).filter(|_| is_temporary)?;
@@ -70,7 +72,7 @@ fn temporary(message: &[u8]) -> Option<IpAddr> {
     None
 }
 
-/// A record that begins with its length; the next follows at a multiple of four bytes.
+/// Splits off the first length-prefixed record and returns it with the rest. Records are aligned to four bytes.
 fn split(bytes: &[u8], head: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], &[u8])> {
     let length = length(bytes.get(..head)?) as usize;
     let first = bytes.get(..length).filter(|_| length >= head)?;
@@ -81,7 +83,7 @@ fn split(bytes: &[u8], head: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], 
 mod tests {
     use super::*;
 
-    /// As the kernel writes it.
+    /// Builds an address message in the kernel's format.
     fn message(kind: u16, flags: u8, address: &str) -> Vec<u8> {
         let address = address.parse::<Ipv6Addr>().unwrap().octets();
         let attributes: [&[u8]; 4] = [&[5, 0], &[9, 0], &[7, 0, 0, 0], &[20, 0]];

@@ -1,4 +1,4 @@
-//! This process's use of the machine, as monitoring reads it; and other programs.
+//! Reports this process's resource usage for monitoring, and runs other programs.
 
 use std::io;
 use std::process::{Command, Output, Stdio};
@@ -7,18 +7,18 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Of the moment.
+/// A snapshot of this process's resource usage.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
-    /// Processor time since the start, of all threads.
+    /// CPU time used by all threads since the process started.
     pub cpu_seconds: f64,
-    /// In memory now, mapped files included.
+    /// The resident set size, including mapped files.
     pub resident_bytes: u64,
     pub open_files: u64,
     pub open_files_max: u64,
 }
 
-/// Zero for what the system does not tell.
+/// Returns the current resource usage. Values that the system does not provide are zero.
 pub fn usage() -> Usage {
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
     let pages = std::fs::read_to_string("/proc/self/statm").ok();
@@ -32,13 +32,13 @@ pub fn usage() -> Usage {
     }
 }
 
-/// Runs another program to its end, without input. Blocks.
+/// Runs a program without input and blocks until it exits. Only its standard error is captured.
 ///
 /// # Errors
-/// It cannot be started, or takes longer than that: then it is ended.
+/// Fails if the program cannot be started or exceeds the timeout. After a timeout, the program is killed.
 pub fn run(command: &mut Command, patience: Duration) -> io::Result<Output> {
     const LOOK_EVERY: Duration = Duration::from_millis(5);
-    // Its output is short and fits into a pipe.
+    // The output is expected to fit in the pipe buffer, so it is not read until the program exits.
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let mut waited = Duration::ZERO;
     while child.try_wait()?.is_none() {

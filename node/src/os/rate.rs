@@ -1,4 +1,4 @@
-//! Bytes a second at most: whoever has taken too much waits until the average is right again.
+//! Bandwidth limiting. A caller that has exceeded the rate waits until the average is back within the limit.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -6,34 +6,34 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A bucket that is filled at the rate and holds a quarter of a second's worth.
+/// A token bucket that allows bursts of a quarter of a second at the configured rate.
 #[derive(Debug)]
 pub struct Limiter {
     bytes_per_second: Option<u64>,
-    /// Among how many it is shared.
+    /// The number of limiters that share the rate equally.
     sharers: AtomicUsize,
-    /// When what has been taken so far will have been earned.
+    /// The time at which the bucket will have refilled by all the bytes taken so far.
     paid_until: Mutex<Option<Instant>>,
 }
 
 impl Limiter {
-    /// `None` is no limit.
+    /// Creates a limiter. A rate of `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
         Self { bytes_per_second, sharers: AtomicUsize::new(1), paid_until: Mutex::new(None) }
     }
 
-    /// From now on it is shared among so many, of whom each has one of these.
+    /// Divides the rate equally among `sharers` users, each of which has its own `Limiter`.
     pub fn share(&self, sharers: usize) {
         self.sharers.store(sharers.max(1), Ordering::Relaxed);
     }
 
-    /// Has something been taken of what is limited, within the last second?
+    /// Returns whether the bandwidth was in use within the last second. Always false if there is no limit.
     pub fn is_in_use(&self, now: Instant) -> bool {
         let paid_until = self.paid_until.lock();
         paid_until.is_some_and(|until| until + Duration::from_secs(1) > now)
     }
 
-    /// Takes bytes that have already come; returns how long to wait before taking more.
+    /// Accounts for bytes that have already been received, and returns how long to wait before reading more.
     pub fn take(&self, bytes: u64, now: Instant) -> Duration {
         let Some(rate) = self.bytes_per_second.filter(|rate| *rate > 0) else { return Duration::ZERO };
         let sharers = self.sharers.load(Ordering::Relaxed);
@@ -75,7 +75,7 @@ mod tests {
         let seconds = (now - start).as_secs_f64();
         assert!((3.0..=4.0).contains(&seconds), "{seconds}");
         assert!(limiter.is_in_use(now) && !limiter.is_in_use(now + Duration::from_secs(2)));
-        // Nobody is told of what is not limited.
+        // A limiter without a limit never reports that it is in use.
         let free = Limiter::new(None);
         free.take(100, now);
         assert!(!free.is_in_use(now));

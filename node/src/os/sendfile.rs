@@ -1,12 +1,13 @@
-//! A TCP stream for hyper that sends mapped bytes by `sendfile(2)`.
+//! A TCP stream for hyper that sends memory-mapped data with `sendfile(2)`.
 //!
-//! A response body hands hyper a slice of a [`Mapping`] as an ordinary frame and notes the mapping in the connection's
-//! [`Outbox`]. hyper keeps the framing, keep-alive and pipelining; it passes the slice unflattened to
-//! `poll_write_vectored`, where its address tells which part of which file it is. What lies before it goes out by
-//! `sendmsg(MSG_MORE)`, the slice itself by `sendfile`, and the count is returned like that of any short write.
+//! A response body gives hyper a slice of a [`Mapping`] as an ordinary frame and registers the mapping in the
+//! connection's [`Outbox`]. hyper still handles framing, keep-alive and pipelining. It passes the slice to
+//! `poll_write_vectored` without copying it, so the slice's address identifies the file and the offset. The buffers
+//! before the slice are sent with `sendmsg(MSG_MORE)` and the slice itself with `sendfile`. To hyper, the result looks
+//! like an ordinary short write.
 //!
-//! Other readers of the slice (TLS, a flattening writer, a test) get the same bytes from memory: the
-//! recognition is only ever a short cut.
+//! This is only an optimisation. Any other consumer of the slice, such as TLS, a writer that copies its buffers or a
+//! test, reads the same bytes from memory.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -23,30 +24,30 @@ use tokio::net::TcpStream;
 
 use super::mapping::Mapping;
 
-/// Most bytes that one `sendfile` call may move, so that one fast reader does not hold a thread for long.
+/// The maximum number of bytes per `sendfile` call, so that one fast client cannot occupy a thread for long.
 const PIECE_MAX: usize = 2 * 1024 * 1024;
 
-/// From this many bytes on it pays to tell the kernel that more is at hand, which takes two more calls.
+/// The minimum slice size for which corking the socket is worth its two extra system calls.
 const CORKED_MIN: usize = 256 * 1024;
 
-/// Mappings noted but not yet seen on their way out. More than this are stale: hyper buffers few frames.
+/// The maximum number of mappings in an `Outbox`. hyper buffers only a few frames, so older entries are stale.
 const NOTED_MAX: usize = 16;
 
-/// A note from a body to its connection with each frame: a slice of this mapping is coming. Cheap to clone.
+/// Lets a response body tell its connection which mappings the upcoming frames come from. Cloning it is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct Outbox(Arc<Noted>);
 
 #[derive(Debug, Default)]
 struct Noted {
     mappings: Mutex<VecDeque<Arc<Mapping>>>,
-    /// More of the same answer is at hand: the kernel need not send what does not fill a segment yet.
+    /// Whether more data of the same response is ready, so that the kernel can hold back a partial TCP segment.
     more: AtomicBool,
-    /// Bytes that went out by `sendfile`: lets a test see that the short cut is taken.
+    /// The number of bytes sent with `sendfile`. Tests use it to verify that `sendfile` was used.
     sent: AtomicU64,
 }
 
 impl Outbox {
-    /// Notes that the next frame is a slice of this mapping.
+    /// Records that the next frame is a slice of `mapping`.
     pub fn note(&self, mapping: &Arc<Mapping>) {
         let mut noted = self.lock();
         if noted.back().is_some_and(|last| Arc::ptr_eq(last, mapping)) {
@@ -58,17 +59,18 @@ impl Outbox {
         noted.push_back(mapping.clone());
     }
 
-    /// Is more of the same answer at hand when the next frame has gone out?
+    /// Records whether more data of the same response will be ready once the next frame has been sent.
     pub fn expect_more(&self, more: bool) {
         self.0.more.store(more, Ordering::Relaxed);
     }
 
-    /// Forgets all mappings: nothing that was noted is still to be sent.
+    /// Removes all mappings. Call this when none of their slices remain to be sent.
     pub fn clear(&self) {
         self.lock().clear();
     }
 
-    /// The mapping that holds this address and the offset in its file. Mappings noted before it have been sent.
+    /// Returns the mapping that contains `pointer`, and the corresponding file offset. Mappings that were registered
+    /// earlier have already been sent, so they are removed.
     fn find(&self, pointer: *const u8) -> Option<(Arc<Mapping>, u64)> {
         let mut noted = self.lock();
         let (index, offset) = noted.iter().enumerate().find_map(|(i, m)| Some((i, m.offset_of(pointer)?)))?;
@@ -81,13 +83,13 @@ impl Outbox {
     }
 }
 
-/// The stream; see the module head.
+/// A TCP stream that uses `sendfile` for slices of the mappings registered in its `Outbox`.
 #[derive(Debug)]
 pub struct SendfileStream {
     stream: TcpStream,
     outbox: Outbox,
     is_corked: bool,
-    /// Bytes that were read and given back.
+    /// Bytes pushed back by `give_back`, which are read before any new data from the socket.
     unread: Bytes,
 }
 
@@ -100,22 +102,22 @@ impl SendfileStream {
         self.outbox.clone()
     }
 
-    /// Gives back what has been read: it is what the next reads find.
+    /// Pushes bytes back onto the stream, so that the next reads return them first.
     pub fn give_back(&mut self, unread: impl Into<Bytes>) {
         let unread = unread.into();
-        // Some of what was given back before may not have been read again.
+        // Bytes from an earlier call may still be unread. They belong after the new ones.
         self.unread = if self.unread.is_empty() { unread } else { [unread, self.unread.clone()].concat().into() };
     }
 
-    /// Has the kernel send full segments only, or all that it has. It does so by itself after 200 ms (tcp(7), `TCP_CORK`); where it can't
-    /// be told, all is sent as it comes.
+    /// Sets or clears `TCP_CORK`. A corked socket sends only full segments, but the kernel flushes it after 200 ms
+    /// (tcp(7)). If the option cannot be set, data is sent immediately.
     fn cork(&mut self, is_corked: bool) {
         if self.is_corked != is_corked && rustix::net::sockopt::set_tcp_cork(&self.stream, is_corked).is_ok() {
             self.is_corked = is_corked;
         }
     }
 
-    /// One attempt at the socket per readiness; `WouldBlock` clears it and waits again.
+    /// Calls `io` each time the socket is writable. `WouldBlock` clears the readiness flag and waits again.
     fn poll_io(&self, cx: &mut Context<'_>, mut io: impl FnMut() -> io::Result<usize>) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream.poll_write_ready(cx))?;
@@ -138,10 +140,11 @@ impl SendfileStream {
         })
     }
 
-    /// Writes what lies in memory and after it a part of a mapped file, as far as the socket takes it; a short write is like any other.
+    /// Writes the buffers in `before`, followed by a range of a mapped file. Like any write, it can be short, and it
+    /// returns the total number of bytes written.
     ///
     /// # Errors
-    /// Of the connection; `UnexpectedEof` when the file has been cut.
+    /// Fails if the connection fails, or with `UnexpectedEof` if the file was truncated.
     pub fn poll_write_mapped(
         &self,
         cx: &mut Context<'_>,
@@ -159,7 +162,7 @@ impl SendfileStream {
         }
         match self.poll_sendfile(cx, mapping, offset, len) {
             Poll::Ready(Ok(sent)) => Poll::Ready(Ok(bytes_before + sent)),
-            // The bytes before it are out: report them; the error or the wait comes back with the next call.
+            // The buffers were sent, so report their length. The next call will hit the same error or block again.
             _ if bytes_before > 0 => Poll::Ready(Ok(bytes_before)),
             other => other,
         }
@@ -175,7 +178,7 @@ impl SendfileStream {
         self.poll_io(cx, || {
             let mut at = offset;
             match rustix::fs::sendfile(&self.stream, mapping.file(), Some(&mut at), len.min(PIECE_MAX))? {
-                // Somebody shortened a file of the store: break off rather than touch the missing pages.
+                // The cached file was truncated. Abort the connection instead of accessing the missing pages.
                 0 => Err(io::ErrorKind::UnexpectedEof.into()),
                 sent => {
                     self.outbox.0.sent.fetch_add(sent as u64, Ordering::Relaxed);
@@ -210,7 +213,7 @@ impl AsyncWrite for SendfileStream {
         true
     }
 
-    /// hyper flushes when all it had buffered is written: the mappings noted so far have served.
+    /// hyper flushes only after writing all of its buffers, so the registered mappings are no longer needed.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.outbox.clear();
         if !self.outbox.0.more.load(Ordering::Relaxed) {

@@ -1,4 +1,4 @@
-//! The one place that starts tasks: each has a name for the log, and a panic in one is logged and ends only that one.
+//! Spawns all of the program's tasks. Each task has a name for the log. A panic is logged and ends only its own task.
 
 use std::future::{Future, poll_fn};
 use std::panic::AssertUnwindSafe;
@@ -9,8 +9,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-/// Starts a task.
-#[allow(clippy::disallowed_methods)] // This is the one place that does.
+/// Spawns an async task. `name` identifies the task in debug logs.
+#[allow(clippy::disallowed_methods)] // All other code must spawn tasks through this function.
 pub fn spawn<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -18,14 +18,16 @@ where
 {
     let span = tracing::debug_span!("task", name);
     match span.is_disabled() {
-        // It would be entered and left at every turn all the same.
+        // Even a disabled span would be entered and exited on every poll, so leave it out.
         true => tokio::spawn(future),
         false => tokio::spawn(future.instrument(span)),
     }
 }
 
-/// Does something here, which saves the turn that a task of its own has to wait for. Whoever stops waiting leaves the rest to such a task. As
-/// there, a panic ends only this.
+/// Runs `work` to completion, even if the caller is cancelled.
+///
+/// The work is polled inline, which avoids the scheduling delay of a new task. If the caller stops waiting, the rest
+/// runs in a spawned task. In both cases a panic ends only `work`.
 pub async fn see_through(name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
     let work = AssertUnwindSafe(work).catch_unwind().map(drop).boxed().fuse();
     let mut unfinished = Unfinished { name, work };
@@ -40,14 +42,14 @@ struct Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         let work = std::mem::replace(&mut self.work, Fuse::terminated());
-        // Without a runtime everything ends.
+        // Without a runtime the process is shutting down, so the work is dropped.
         if !work.is_terminated() && Handle::try_current().is_ok() {
             spawn(self.name, work);
         }
     }
 }
 
-/// Runs blocking work on the pool for it.
+/// Runs blocking work on the runtime's blocking thread pool.
 pub fn blocking<F, T>(_name: &'static str, work: F) -> JoinHandle<T>
 where
     F: FnOnce() -> T + Send + 'static,
@@ -56,13 +58,13 @@ where
     tokio::task::spawn_blocking(work)
 }
 
-/// This thread works when nobody else does.
+/// Gives the current thread the lowest scheduling priority, so that it runs mainly when the CPU is idle.
 pub fn lowest_priority() {
-    // On Linux a priority is a thread's own; without it the work is done all the same.
+    // On Linux this call affects only the current thread. A failure is harmless, because the work still gets done.
     let _ = rustix::process::setpriority_process(None, 19);
 }
 
-/// Runs a future on a thread of the pool for blocking work, where it may block between its waits.
+/// Runs a future on a thread of the blocking pool, so that it can make blocking calls between its awaits.
 pub fn on_own_thread<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -72,7 +74,7 @@ where
     blocking(name, move || runtime.block_on(future))
 }
 
-/// Blocking work on this very thread, whose other tasks another one takes over where there is one.
+/// Runs blocking work on the current thread. A multi-threaded runtime moves the thread's other tasks elsewhere.
 pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),

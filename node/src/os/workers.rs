@@ -1,7 +1,8 @@
-//! A few threads for short work that blocks on the disk.
+//! A bounded thread pool for short jobs that block on the disk.
 //!
-//! The runtime's own pool starts another thread whenever none is idle at that moment, also when one is just finishing: work that never needs more
-//! than 16 threads at a time has made 130. Each keeps 2 to 3 MiB of memory for as long as it lives.
+//! Tokio's blocking pool starts a new thread whenever none is idle, even if one is about to finish. A workload that
+//! never needed more than 16 threads at once was seen to create 130, and each thread holds 2 to 3 MiB of memory until
+//! it exits.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -15,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::tasks;
 
-/// At most `max` threads of the runtime's pool, each of which takes one piece of work after the other. Cheap to clone.
+/// A job queue that is served by at most `max` threads of the runtime's blocking pool. Cloning it is cheap.
 #[derive(Clone)]
 pub struct Workers {
     max: usize,
@@ -33,8 +34,8 @@ impl Workers {
         Self { max, state: Arc::default() }
     }
 
-    /// Runs a future on one of the threads, where it may block between its waits. It goes on when nobody waits for it any more. `None`: it has
-    /// panicked, or the runtime stops.
+    /// Runs a future on a worker thread, where it can make blocking calls between its awaits. The future keeps running
+    /// if the caller is cancelled. Returns `None` if it panicked or the runtime is shutting down.
     pub async fn run<F>(&self, name: &'static str, future: F) -> Option<F::Output>
     where
         F: Future + Send + 'static,
@@ -53,7 +54,7 @@ impl Workers {
         result.await.ok()
     }
 
-    /// Says whether another thread is to begin.
+    /// Queues a job and returns whether the caller must start another worker thread.
     fn enqueue(&self, work: BoxFuture<'static, ()>) -> bool {
         let mut state = self.state.lock();
         state.waiting.push_back(work);
@@ -62,7 +63,7 @@ impl Workers {
         has_room
     }
 
-    /// The next work for a thread, which ends when there is none.
+    /// Takes the next job from the queue. If there is none, the calling thread is deregistered and must exit.
     fn next(&self) -> Option<BoxFuture<'static, ()>> {
         let mut state = self.state.lock();
         let next = state.waiting.pop_front();
