@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_date_is_written_once_a_second() {
+    fn http_date_is_formatted_once_per_second() {
         let mut date = HttpDate::default();
         let now = Timestamp(1_000_000);
         let is_now = |text: &str| {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_night_asleep_is_a_night() {
+    fn time_spent_suspended_counts_towards_ages() {
         const HOUR: u64 = 3_600_000;
         let running = Running::new(5 * HOUR, Timestamp(100 * HOUR));
         let before = running.now(5 * HOUR, || unreachable!("it has just been looked at"));
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_put_right_is_followed_forward_and_never_back() {
+    fn wall_clock_jumps_are_followed_forwards_but_not_backwards() {
         const YEAR: u64 = 365 * 86_400_000;
         // The machine booted 30 seconds ago, and its wall clock still shows 1970.
         let running = Running::new(30_000, Timestamp(30_000));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_before_is_dated_back() {
+    fn http_date_before_subtracts_the_age() {
         let said = |age| {
             Timestamp::from_system_time(httpdate::parse_http_date(&HttpDate::before(Duration::from_secs(age))).unwrap())
         };

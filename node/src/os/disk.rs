@@ -56,7 +56,7 @@ pub mod tests {
     }
 
     #[test]
-    fn an_ordinary_disk_maps_files_and_keeps_nothing_of_the_question() {
+    fn mmap_probe_succeeds_on_a_disk_and_leaves_no_file() {
         let folder = folder_on_disk();
         assert!(maps_files(folder.path()).unwrap() && !is_in_memory(folder.path()));
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_slow_is_neither_waited_for_nor_given_up() {
+    async fn slow_attempt_keeps_running_while_the_next_one_starts() {
         assert_eq!(came(&[]).await, []);
         assert_eq!(came(&[20]).await, [(0, 20)]);
         assert_eq!(came(&[0, 0, 0]).await, [(0, 0), (1, 0), (2, 0)], "each failure leads to the next at once");

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_all_enclosing_groups_counts() {
+    fn lowest_limit_of_all_enclosing_cgroups_applies() {
         let files = [
             ("/sys/fs/cgroup/system.slice/imirror.service/memory.max", "max\n"),
             ("/sys/fs/cgroup/system.slice/imirror.service/memory.high", "900\n"),
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_older_hierarchy_of_a_container_is_understood() {
+    fn cgroup_v1_limit_of_a_container_is_found() {
         let mounts = "40 32 0:31 /docker/ab /sys/fs/cgroup/cpu ro - cgroup cgroup rw,cpu\n\
                       41 32 0:32 /docker/ab /sys/fs/cgroup/memory ro master:1 - cgroup cgroup rw,memory\n";
         let groups = "5:cpu,cpuacct:/elsewhere\n4:memory:/docker/ab\n0::/\n";
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_has_memory() {
+    fn total_memory_is_parsed_and_plausible() {
         assert_eq!(total_memory("MemTotal:        2048 kB\nMemFree: 1 kB\n"), Some(2 << 20));
         assert!(memory() > 1 << 20);
     }

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_rises_and_falls_by_halves_and_stays_between_none_and_all() {
+    fn load_is_smoothed_and_stays_between_zero_and_one() {
         assert_eq!(smoothed(0.0, 1.0), 0.5);
         assert_eq!(smoothed(0.5, 7.0), 0.75);
         assert_eq!(smoothed(0.5, 0.0), 0.25);

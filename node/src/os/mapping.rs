@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_just_been_written_is_resident() {
+    fn freshly_written_file_is_resident() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&vec![1; 10_000_000]).unwrap();
         let mapping = Mapping::new(file, 10_000_000).unwrap();
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_in_is_resident() {
+    fn range_is_resident_after_read_in() {
         let folder = folder_on_disk();
         let file = tempfile::NamedTempFile::new_in(folder.path()).unwrap();
         file.as_file().write_all(&vec![1; 3_000_000]).unwrap();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_mapped_is_read() {
+    fn unmapped_file_has_no_slices_but_can_be_copied() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"0123456789").unwrap();
         let unmapped = Mapping { base: std::ptr::null_mut(), len: 10, file: file.try_clone().unwrap() };

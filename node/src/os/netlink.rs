@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn temporary_addresses_are_told_by_their_flag() {
+    fn temporary_addresses_are_recognised_by_their_flag() {
         let (mut found, new) = (Vec::new(), libc::RTM_NEWADDR);
         let part = [message(new, 1, "fd77::38ba"), message(new, 0x80, "fd77::11"), message(new, 0x81, "fd77::2")];
         assert!(read(&part.concat(), &mut found), "more may follow");
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_comes_is_read_within_its_bounds() {
+    fn truncated_or_corrupt_messages_do_not_panic() {
         let whole = message(libc::RTM_NEWADDR, 1, "fd77::1");
         for length in 0..whole.len() {
             let mut found = Vec::new();

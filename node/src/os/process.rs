@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_program_ends_or_is_ended() {
+    fn run_returns_the_exit_status_or_kills_on_timeout() {
         let ended = run(Command::new("sh").args(["-c", "echo no >&2; exit 3"]), Duration::from_secs(60)).unwrap();
         assert_eq!((ended.status.code(), &ended.stderr[..]), (Some(3), &b"no\n"[..]));
         let late = run(Command::new("sleep").arg("600"), Duration::from_millis(10)).unwrap_err();
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_uses_something() {
+    fn usage_reports_cpu_memory_and_open_files() {
         let usage = usage();
         assert!(usage.cpu_seconds > 0.0 && usage.resident_bytes > 1 << 20, "{usage:?}");
         assert!(usage.open_files > 0 && usage.open_files < usage.open_files_max, "{usage:?}");

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_average_is_kept() {
+    async fn average_rate_stays_at_the_limit() {
         let limiter = Limiter::new(Some(1000));
         let start = Instant::now();
         let mut now = start;
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_shares_it_has_a_part() {
+    async fn shared_rate_is_divided_among_the_sharers() {
         let limiter = Limiter::new(Some(1000));
         let start = Instant::now();
         assert!(!limiter.is_in_use(start));

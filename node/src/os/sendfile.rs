@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_kernel_holds_back_only_while_more_is_at_hand() {
+    async fn socket_is_corked_only_while_more_data_is_ready() {
         let (mut server, mut client) = pair().await;
         let (content, mapping) = mapping(2 * CORKED_MIN);
         let outbox = server.outbox();
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_and_stale_memory_is_sent_as_it_is() {
+    async fn unregistered_memory_is_sent_unchanged() {
         let (mut server, mut client) = pair().await;
         let (content, noted) = mapping(1000);
         let (other, unnoted) = mapping(500);
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_cut_behind_our_back_ends_the_connection() {
+    async fn truncated_file_ends_the_connection() {
         let (mut server, mut client) = pair().await;
         let (_, mapping) = mapping(100_000);
         let slice = mapping.bytes(0..100_000);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn the_outbox_is_bounded_and_forgets_what_was_passed() {
+    fn outbox_is_bounded_and_drops_sent_mappings() {
         let outbox = Outbox::default();
         let mappings: Vec<_> = (0..NOTED_MAX + 3).map(|_| mapping(10).1).collect();
         mappings.iter().for_each(|m| outbox.note(m));

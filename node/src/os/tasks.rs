@@ -88,7 +88,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn what_nobody_waits_for_is_seen_through_all_the_same() {
+    async fn work_completes_after_the_caller_is_cancelled() {
         let ((go_on, wait), (done, is_done)) = (oneshot::channel::<()>(), oneshot::channel());
         let mut work = Box::pin(see_through("test", async {
             let _ = wait.await;
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_ends_only_what_panics() {
+    async fn panic_in_the_work_does_not_reach_the_caller() {
         let (unsent, is_sent) = oneshot::channel::<()>();
         see_through("test", async {
             let _dropped = unsent;

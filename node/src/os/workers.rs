@@ -80,7 +80,7 @@ mod tests {
     use std::thread;
 
     #[tokio::test]
-    async fn all_work_is_done_by_no_more_threads_than_permitted() {
+    async fn all_jobs_run_within_the_thread_limit() {
         let (workers, at_work, most) = (Workers::new(3), AtomicUsize::new(0), AtomicUsize::new(0));
         let counts = Arc::new((at_work, most));
         let work = (0..200).map(|number| {
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_ends_only_what_panics() {
+    async fn worker_survives_a_panicking_job() {
         let workers = Workers::new(1);
         assert_eq!(workers.run("test", async { panic!("this test wants it") }).await, None::<()>);
         assert_eq!(workers.run("test", async { 7 }).await, Some(7));
