@@ -1,15 +1,16 @@
-//! A list of packages as an immutable, memory-mapped file with an index by path.
+//! Catalogues: package indexes converted to immutable, memory-mapped files in which packages can be looked up by path.
 //!
 //! ```text
 //! magic, letter of the family    15 + 1 bytes
-//! records                        one a package: length (u32), then postcard
+//! records                        one for each package: length (u32), then postcard
 //! index                          (hash of the path, offset of the record), 8 bytes each, ascending
-//! architectures                  postcard: each with the number of its packages
-//! folders above the base         postcard; earlier versions wrote none
-//! number of records, offset of the index, BLAKE3 of all before it     8 + 8 + 32 bytes
+//! architectures                  postcard: each with its package count
+//! directories above the base     postcard; absent in files written by earlier versions
+//! record count, index offset, BLAKE3 of everything before these two numbers     8 + 8 + 32 bytes
 //! ```
-//! Numbers are little-endian. A file that is torn, unreadable or of another version counts as missing: it can be made again from the list. Each part
-//! is read from the file before the mapping is touched, because a bad sector under a mapping ends the process.
+//! Numbers are little-endian. A file that is corrupt, unreadable or in another format version is treated as missing,
+//! because it can be rebuilt from the package index. Each range is read from the file before it is accessed through the
+//! mapping, because touching a mapped bad sector kills the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -28,26 +29,26 @@ use crate::family::package::{ABOVE, bad};
 use crate::family::{Family, Metadata, Package, Relations, relation};
 use crate::os::mapping::Mapping;
 
-/// Changes with the format.
+/// The first bytes of a catalogue file. Increase the number whenever the format changes.
 const MAGIC: &[u8; 15] = b"imirror-list 3\n";
 
-/// Start of the first record.
+/// Offset of the first record in the file.
 const HEAD: usize = MAGIC.len() + 1;
 
-/// Most architectures that are counted. The largest distributions have two dozen.
+/// Maximum number of architectures whose packages are counted. The largest distributions have about two dozen.
 const ARCHES_MAX: usize = 256;
 
-/// Most folders above the base in which packages are found.
+/// Maximum number of package directories above the base URL that a catalogue records.
 const ABOVE_MAX: usize = 64;
 
 const HASH: usize = 8;
 const ENTRY: usize = HASH + 8;
 const TRAILER: usize = 8 + 8 + 32;
 
-/// Bytes read or written at a time.
+/// Size of the read and write buffers, in bytes.
 const BUFFER: usize = 256 * 1024;
 
-/// An open catalogue.
+/// A parsed package index, stored on disk and mapped into memory.
 #[derive(Debug)]
 pub struct Catalogue {
     family: Family,
@@ -74,7 +75,7 @@ struct Record<'r> {
     recommends: &'r str,
 }
 
-/// A package in short.
+/// The path, version and architecture of a package, borrowed from its catalogue.
 #[derive(Debug, Clone, Copy)]
 pub struct Brief<'c> {
     pub path: &'c str,
@@ -83,19 +84,20 @@ pub struct Brief<'c> {
 }
 
 impl Catalogue {
-    /// Makes a catalogue of a list. Returns the number of packages. It needs 16 bytes of memory for each.
+    /// Converts a package index into a catalogue at `path` and returns the number of packages. This needs 16 bytes of
+    /// memory per package.
     ///
     /// # Errors
-    /// The list is malformed, or the file cannot be written; then there is none.
+    /// Fails if the package index is malformed or the file cannot be written. No new file is left behind.
     pub fn write(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
         let (new, count) = Self::prepare(family, list, path)?;
         std::fs::rename(&new, path).inspect_err(|_| drop(std::fs::remove_file(&new)))?;
         Ok(count)
     }
 
-    /// As [`Self::write`], but the file lies beside `path` and is still to be renamed.
+    /// Works like [`Self::write`], but writes to a temporary file next to `path`. The caller must rename that file.
     pub fn prepare(family: Family, list: impl Read, path: &Path) -> io::Result<(PathBuf, u64)> {
-        // The same list may come from two mirrors at the same time.
+        // The temporary name must be unique, because two mirrors can deliver the same package index at the same time.
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let new = path.with_extension(format!("{}.new", NUMBER.fetch_add(1, Ordering::Relaxed)));
         match write_to(family, list, &new) {
@@ -110,7 +112,7 @@ impl Catalogue {
     /// Opens a catalogue and verifies its checksum.
     ///
     /// # Errors
-    /// There is none (`NotFound`), the disk does not give it back, or it is torn or of another version.
+    /// Fails if the file is missing (`NotFound`), unreadable, corrupt or in another format version.
     pub fn open(path: &Path) -> io::Result<Self> {
         let torn = || io::Error::new(io::ErrorKind::InvalidData, "the catalogue is torn or of another version");
         let file = File::open(path)?;
@@ -136,22 +138,21 @@ impl Catalogue {
         Ok(Self { family, metadata, mapping, index, count, arches, above, is_damaged: AtomicBool::new(false) })
     }
 
-    /// Was any part unreadable since it was opened? Then it has to be made again.
+    /// Returns whether a read has failed since the catalogue was opened. A damaged catalogue must be rebuilt.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
 
-    /// The package family.
     pub fn family(&self) -> Family {
         self.family
     }
 
-    /// How that family compares versions and writes dependencies.
+    /// Returns the package family's rules for comparing versions and parsing dependencies.
     pub fn metadata(&self) -> &'static dyn Metadata {
         self.metadata
     }
 
-    /// Number of files in the list.
+    /// Returns the number of files in the package index.
     pub fn len(&self) -> usize {
         self.count
     }
@@ -160,28 +161,28 @@ impl Catalogue {
         self.count == 0
     }
 
-    /// How many packages there are for each architecture.
+    /// Returns the number of packages for each architecture.
     pub fn arches(&self) -> &BTreeMap<String, u32> {
         &self.arches
     }
 
-    /// Folders above the base in which packages lie, as paths from there: `../../pool/`.
+    /// Returns the directories above the base URL that contain packages, as relative paths such as `../../pool/`.
     pub fn above(&self) -> &BTreeSet<String> {
         &self.above
     }
 
-    /// A package in short, by its index; see [`Self::package`].
+    /// Returns a summary of the package at `index` without allocating. See also [`Self::package`].
     pub fn brief(&self, index: usize) -> Option<Brief<'_>> {
         let record = self.raw(self.offset(index)?)?;
         Some(Brief { path: record.path, version: record.version, arch: record.arch })
     }
 
-    /// Bytes on disk.
+    /// Returns the size of the catalogue file in bytes.
     pub fn bytes(&self) -> u64 {
         self.mapping.len()
     }
 
-    /// The package at this path below the repository's base URL.
+    /// Looks up a package by its path relative to the repository's base URL.
     pub fn by_path(&self, path: &str) -> Option<Package> {
         let wanted = hash(path);
         let mut at = partition(self.count, |i| self.entry(i).is_some_and(|(hash, _)| hash < wanted));
@@ -198,12 +199,12 @@ impl Catalogue {
         None
     }
 
-    /// A package by its index, which means nothing outside of this catalogue.
+    /// Returns the package at `index`. The index is only valid for this catalogue.
     pub fn package(&self, index: usize) -> Option<Package> {
         self.record(self.offset(index)?)
     }
 
-    /// The same with its dependencies.
+    /// Returns the package at `index` with its dependencies parsed. Recommended packages become optional dependencies.
     pub fn needs(&self, index: usize) -> Option<resolve::Package<'_>> {
         let record = self.raw(self.offset(index)?)?;
         let recommended = relation::needs(self.metadata, record.recommends).into_iter();
@@ -233,7 +234,8 @@ impl Catalogue {
         postcard::from_bytes(self.part(from..from.checked_add(usize::try_from(length).ok()?)?)?).ok()
     }
 
-    /// The checksum was right when the file was opened, so an error is the disk's.
+    /// Reads a range of the file. The checksum was verified on opening, so a failure indicates a disk error and marks
+    /// the catalogue as damaged.
     fn part(&self, range: Range<usize>) -> Option<&[u8]> {
         let part = self.mapping.read(range);
         part.inspect_err(|_| self.is_damaged.store(true, Ordering::Relaxed)).ok()
@@ -257,11 +259,11 @@ impl Catalogue {
     }
 }
 
-/// The packages of several catalogues of one family, the preferred catalogue first.
+/// The combined packages of several catalogues of one family. Earlier catalogues are preferred.
 pub struct Stock<'c>(pub Vec<&'c Catalogue>);
 
 impl<'c> Stock<'c> {
-    /// The catalogue of a package that `resolve` has found, with its index there.
+    /// Converts a position returned by `resolve` into a catalogue and a position in that catalogue.
     pub fn find(&self, mut index: usize) -> Option<(&'c Catalogue, usize)> {
         for catalogue in &self.0 {
             if index < catalogue.len() {
@@ -284,7 +286,7 @@ impl resolve::Packages for Stock<'_> {
     }
 }
 
-/// The first index for which `before` does not hold.
+/// Uses binary search to find the first index below `count` for which `before` is false.
 fn partition(count: usize, before: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high) = (0, count);
     while low < high {
@@ -300,7 +302,7 @@ fn hash(path: &str) -> [u8; HASH] {
     first
 }
 
-/// The first folder that the path of a package above the base goes down to.
+/// For a path that starts with `../`, returns the prefix up to its first named directory, such as `../../pool/`.
 fn folder_above(path: &str) -> Option<String> {
     let below = path.trim_start_matches(ABOVE);
     let up = path.len() - below.len();
@@ -344,7 +346,7 @@ fn write_to(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
         at += 4 + u64::from(length);
         Ok(())
     })?;
-    // If a path is listed twice, the last one counts, as for clients.
+    // If a path is listed twice, the last entry wins, as it does in package managers.
     index.sort_unstable_by_key(|(hash, offset)| (*hash, u64::MAX - *offset));
     for (hash, offset) in &index {
         out.write_all(hash)?;
@@ -355,7 +357,7 @@ fn write_to(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
     out.write_all(&at.to_le_bytes())?;
     out.flush()?;
     drop(out);
-    // The checksum covers all but the two numbers before it, and is made of what the disk gives back.
+    // The checksum covers everything except the two numbers before it. It is computed by reading the file back.
     let hashed = file.seek(SeekFrom::End(0))? - 16;
     file.seek(SeekFrom::Start(0))?;
     let mut hasher = blake3::Hasher::new();
@@ -435,7 +437,7 @@ mod tests {
         let path = dir.path().join("list");
         Catalogue::write(Family::Deb, packages(1000).as_bytes(), &path).unwrap();
         let len = std::fs::metadata(&path).unwrap().len();
-        // Pages behind the end of a file are as pages that a disk does not give back: who touches one is gone.
+        // Truncating the file simulates a bad sector: in both cases, touching the mapped page kills the process.
         for left in [len - 20_000, 8192, 0] {
             Catalogue::write(Family::Deb, packages(1000).as_bytes(), &path).unwrap();
             let catalogue = Catalogue::open(&path).unwrap();

@@ -1,4 +1,4 @@
-//! Repositories with known mirrors: those of the configuration, and those that clients name by a list of mirrors.
+//! Repositories whose mirrors are known, either from the configuration or from a mirror list that a client uses.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,51 +16,51 @@ use crate::family::cache_key;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
-/// Most repositories that clients name by a list. The least recently used one is forgotten first.
+/// Maximum number of repositories registered through clients' mirror lists. The least recently used is evicted first.
 const LISTED_MAX: usize = 256;
 
 /// All repositories whose mirrors are known.
 #[derive(Debug, Default)]
 pub struct Configured {
-    /// The `[repos]` of the configuration.
+    /// The repositories from the `[repos]` section of the configuration, by name.
     named: BTreeMap<String, Arc<Repository>>,
-    /// Those that clients name by a list, by the URL that their keys begin with.
+    /// The repositories registered through clients' mirror lists, by the URL prefix of their cache keys.
     listed: RwLock<BTreeMap<String, Arc<Repository>>>,
 }
 
 /// A repository with its mirrors.
 #[derive(Debug)]
 pub struct Repository {
-    /// The URL that all keys of this repository begin with. It does not change with the mirrors.
+    /// The URL prefix of all cache keys of this repository. It stays the same when the mirror list changes.
     root: Url,
-    /// Its name in the configuration.
+    /// The name of the repository in the configuration.
     name: Option<String>,
-    /// The list that names its mirrors.
+    /// The URL of the mirror list or metalink.
     list: Option<Url>,
-    /// The keys that have to sign its roots.
+    /// The keyring whose keys must have signed the top-level metadata.
     keyring: Option<PathBuf>,
     mirrors: RwLock<Mirrors>,
-    /// When a client asked for it last, in milliseconds since 1970.
+    /// When a client last used this repository, in milliseconds since the Unix epoch.
     used_at: AtomicU64,
-    /// Held while the list is fetched.
+    /// This lock is held while the mirror list is being fetched.
     pub attempts: Mutex<Attempts>,
 }
 
-/// The attempts to fetch a list.
+/// The history of attempts to fetch a mirror list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Attempts {
     pub last: Option<Timestamp>,
-    /// Consecutive ones.
+    /// The number of consecutive failed attempts.
     pub failures: u32,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Mirrors {
-    /// In order of preference; empty until a list has come.
+    /// The mirrors' base URLs in order of preference. Empty until the mirror list has been fetched.
     bases: Vec<Url>,
-    /// Why there is none.
+    /// The error from the last failed attempt to fetch the mirror list.
     trouble: Option<Fault>,
-    /// The versions of the repository's root that the list permits.
+    /// The versions of the top-level metadata that the metalink permits.
     root: Option<Arc<metalink::Root>>,
 }
 
@@ -91,27 +91,27 @@ impl Repository {
         }
     }
 
-    /// Its name in the configuration, if it has one.
+    /// Returns the repository's name in the configuration, if it is configured there.
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
     }
 
-    /// The list that names its mirrors, if one does.
+    /// Returns the URL of the mirror list, if the repository has one.
     pub fn list(&self) -> Option<&Url> {
         self.list.as_ref()
     }
 
-    /// The base URLs of its mirrors as they are now, in order of preference.
+    /// Returns the base URLs of the current mirrors, in order of preference.
     pub fn mirrors(&self) -> Vec<Url> {
         self.read(|mirrors| mirrors.bases.clone())
     }
 
-    /// The versions of the repository's root that the last list permits.
+    /// Returns the versions of the top-level metadata that the most recent metalink permits.
     pub fn permitted(&self) -> Option<Arc<metalink::Root>> {
         self.read(|mirrors| mirrors.root.clone())
     }
 
-    /// Uses a new list from now on.
+    /// Replaces the mirrors with those in `list`. An empty list is ignored.
     pub fn use_list(&self, list: MirrorList) {
         if !list.mirrors.is_empty() {
             self.change(|mirrors| {
@@ -120,20 +120,20 @@ impl Repository {
         }
     }
 
-    /// The list could not be fetched. The last one stays in use.
+    /// Records why the mirror list could not be fetched. The previous mirrors stay in use.
     pub fn lacks_list(&self, why: Fault) {
         self.change(|mirrors| mirrors.trouble = Some(why));
     }
 
-    /// When a client asked for it last.
+    /// Returns when a client last used this repository.
     pub fn used_at(&self) -> Timestamp {
         Timestamp(self.used_at.load(Ordering::Relaxed))
     }
 
-    /// The key and the sources of a path below this repository. `rest` begins with a slash.
+    /// Returns the cache key and the mirror URLs for a path in this repository. `rest` starts with a slash.
     ///
     /// # Errors
-    /// No mirror is known, or the path is malformed.
+    /// Fails if no mirror is known or the path is malformed.
     pub fn named(&self, rest: &str) -> Result<Named, Fault> {
         let mirrors = self.read(Mirrors::clone);
         if mirrors.bases.is_empty() {
@@ -157,7 +157,7 @@ impl Repository {
         change(&mut self.mirrors.write());
     }
 
-    /// The path of a URL below this repository or one of its mirrors, with a slash at its start.
+    /// Returns the path of `url` relative to this repository or one of its mirrors, including the leading slash.
     fn rest<'u>(&self, url: &'u Url) -> Option<&'u str> {
         let below = |base: &Url| {
             url.as_str().strip_prefix(base.as_str().trim_end_matches('/')).filter(|rest| rest.starts_with('/'))
@@ -185,16 +185,16 @@ impl Configured {
         self.named.contains_key(name)
     }
 
-    /// All repositories with a list of mirrors.
+    /// Returns all repositories that use a mirror list.
     pub fn with_lists(&self) -> Vec<Arc<Repository>> {
         let named = self.named.values().filter(|repo| repo.list.is_some()).cloned();
         named.chain(self.listed().values().cloned()).collect()
     }
 
-    /// The repository whose mirrors the list at this URL names. A client uses it now.
+    /// Returns the repository for the mirror list at `list`, registering it if necessary, and marks it as used.
     ///
     /// # Errors
-    /// Its keys would be those of another list.
+    /// Fails if the repository's cache keys would collide with those of another mirror list.
     pub fn follow(&self, list: &Url, now: Timestamp) -> Result<Arc<Repository>, Fault> {
         if let Some(repo) = self.named.values().find(|repo| repo.list.as_ref() == Some(list)) {
             return Ok(repo.clone());
@@ -205,7 +205,7 @@ impl Configured {
         let repo = known.unwrap_or_else(|| {
             let mut listed = self.listed.write();
             if listed.len() >= LISTED_MAX && !listed.contains_key(&name) {
-                // A list that never came goes first.
+                // Prefer to evict a repository whose mirror list was never fetched successfully.
                 let worth = |repo: &Repository| (repo.read(|mirrors| !mirrors.bases.is_empty()), repo.used_at());
                 let least = listed.iter().min_by_key(|(_, repo)| worth(repo)).map(|(name, _)| name.clone());
                 least.and_then(|name| listed.remove(&name));
@@ -220,40 +220,40 @@ impl Configured {
         Ok(repo)
     }
 
-    /// The repository whose list says what this root has to be.
+    /// Returns the repository whose metalink determines the valid versions of the `repomd.xml` at `url`.
     pub fn of_root(&self, url: &Url) -> Option<Arc<Repository>> {
         let base = url.as_str().strip_suffix(metalink::ROOT)?;
         let is_it = |repo: &&Arc<Repository>| repo.list.is_some() && repo.root.as_str().trim_end_matches('/') == base;
         self.named.values().find(is_it).cloned().or_else(|| self.listed().get(base).cloned())
     }
 
-    /// The base URLs of a configured repository's mirrors as they are now, in order of preference.
+    /// Returns the base URLs of a configured repository's current mirrors, in order of preference.
     pub fn mirrors(&self, name: &str) -> Vec<Url> {
         self.named.get(name).map(|repo| repo.mirrors()).unwrap_or_default()
     }
 
-    /// `/NAME/rest` of a configured repository; `rest` begins with a slash.
+    /// Resolves the request path `/NAME/rest` for a configured repository. `rest` starts with a slash.
     pub fn named(&self, name: &str, rest: &str) -> Result<Named, Fault> {
         let repo = self.named.get(name).ok_or_else(|| Fault::bad_request(format!("there is no repository {name}")))?;
         repo.named(rest)
     }
 
-    /// The keyring of the configured repository that a URL belongs to, if it has one.
+    /// Returns the keyring of the configured repository that contains `url`, if it has one.
     pub fn keyring(&self, url: &Url) -> Option<&Path> {
         self.named.values().find(|repo| repo.rest(url).is_some())?.keyring.as_deref()
     }
 
-    /// The configured repository that a URL belongs to.
+    /// Returns the name of the configured repository that contains `url`.
     pub fn name_of(&self, url: &Url) -> Option<&str> {
         let base = format!("{}/", url.as_str().trim_end_matches('/'));
         let url = Url::parse(&base).ok()?;
         self.named.iter().find(|(_, repo)| repo.rest(&url).is_some()).map(|(name, _)| name.as_str())
     }
 
-    /// Any URL: below a mirror of a configured repository it is that repository's, whichever mirror was asked.
+    /// Returns the cache key and the sources for any URL. All mirrors of a configured repository share the same keys.
     ///
-    /// The mirrors of a list that a client has named do not count here. Anybody could write such a list, and would decide what others get from a
-    /// mirror.
+    /// Mirrors from a list supplied by a client are not matched here. Anyone can write such a list, and could otherwise
+    /// control what other clients receive when they request a URL on one of those mirrors.
     pub fn resolve(&self, url: &Url) -> Named {
         let configured = || self.named.values().find_map(|repo| repo.named(repo.rest(url)?).ok());
         let listed = || {
@@ -269,8 +269,8 @@ impl Configured {
     }
 }
 
-/// The URL that all keys of a repository with a list of mirrors begin with. Mirrors change and differ between nodes, so it is made of the list's
-/// own URL, with its query as a folder.
+/// Returns the cache key prefix for a repository that uses a mirror list. Mirrors change over time and differ between
+/// nodes, so the prefix is the list's own URL, with the query string turned into a directory.
 fn root_of(list: &Url) -> Result<Url, crate::content::BadUrl> {
     Url::parse(list.as_str().replacen('?', "/", 1).trim_end_matches('/'))
 }
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(repos.resolve(&first.key), second, "what is stored is found by its key, too");
         assert_eq!(repos.resolve(&url(&metalink)).key, url(&metalink));
         assert_eq!(repos.resolve(&url("http://one.example.org/f/a")).key, url("http://one.example.org/f/a"));
-        // A client that names the same list means the same repository.
+        // A client that uses the same metalink URL gets the configured repository.
         assert!(Arc::ptr_eq(&repos.follow(&url(&metalink), Timestamp(1)).unwrap(), &fedora));
     }
 
@@ -368,7 +368,7 @@ mod tests {
         let follow = |n: usize| repos.follow(&at(n), Timestamp(n as u64)).unwrap();
         let known = |n: usize| repos.with_lists().iter().any(|repo| repo.list() == Some(&at(n)));
         for n in 0..LISTED_MAX {
-            // One of them never comes.
+            // The mirror list for number 100 never yields any mirrors.
             follow(n).use_list(if n == 100 { list(&[]) } else { list(&[&at(n)]) });
         }
         follow(LISTED_MAX).use_list(list(&[&at(0)]));

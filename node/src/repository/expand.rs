@@ -1,4 +1,4 @@
-//! Expands metadata. The first bytes tell the compression; names of files are not reliable.
+//! Decompresses metadata. The format is detected from the first bytes, because file names are unreliable.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -9,16 +9,17 @@ use liblzma::stream::Stream;
 
 use super::zchunk::{self, Zchunk};
 
-/// Most memory that a decompressor may take, in bytes.
+/// Memory limit for the xz decompressor, in bytes.
 const MEMORY_MAX: u64 = 160 * 1024 * 1024;
 
-/// The largest window of zstd, as a power of two: 128 MiB.
+/// Base-2 logarithm of the largest accepted zstd window, which is 128 MiB.
 const WINDOW_LOG_MAX: u32 = 27;
 
-/// Expands gzip, bzip2, xz, zstd and zchunk; anything else stays as it is. All but zchunk may have several members.
+/// Decompresses gzip, bzip2, xz, zstd and zchunk, and passes other input through unchanged. Concatenated streams are
+/// supported for all formats except zchunk.
 ///
 /// # Errors
-/// Reading fails when the input is damaged, or becomes longer than `most` bytes.
+/// Reading fails if the input is corrupt or the output exceeds `most` bytes.
 pub(super) fn expand<'r>(input: impl Read + 'r, most: u64) -> io::Result<impl Read + 'r> {
     let mut input = BufReader::with_capacity(256 * 1024, input);
     let expanded: Box<dyn Read + 'r> = match input.fill_buf()? {
@@ -28,7 +29,7 @@ pub(super) fn expand<'r>(input: impl Read + 'r, most: u64) -> io::Result<impl Re
             let stream = Stream::new_stream_decoder(MEMORY_MAX, liblzma::stream::CONCATENATED)?;
             Box::new(XzDecoder::new_stream(input, stream))
         }
-        // A frame, or one that is to be skipped.
+        // These are the magic numbers of a regular and a skippable zstd frame.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             let mut decoder = zstd::stream::read::Decoder::with_buffer(input)?;
             decoder.window_log_max(WINDOW_LOG_MAX)?;
@@ -40,7 +41,7 @@ pub(super) fn expand<'r>(input: impl Read + 'r, most: u64) -> io::Result<impl Re
     Ok(Limited { inner: expanded, left: most })
 }
 
-/// Returns an error at the limit, where `Take` would report the end of the file.
+/// A reader that fails when its limit is exceeded. `Take` would silently report the end of the file instead.
 struct Limited<R> {
     inner: R,
     left: u64,

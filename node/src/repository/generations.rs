@@ -1,14 +1,16 @@
-//! Generations of the repositories whose metadata passes through this node: what they promise of their contents, and where else these can be
-//! had.
+//! Tracks the metadata of the repositories that clients use through this node. The metadata provides the expected
+//! checksums of files and shows which mirrors have the same files.
 //!
-//! A *root* is the file that a client trusts first. Each version of it is a generation: it names files with their digests, among
-//! them lists of packages. Each list is kept as a [`Catalogue`](super::catalogue::Catalogue) under its own digest, so that all mirrors, suites
-//! and generations with the same list share one.
+//! The *top-level metadata* (`Root` in the code) is the file that a client trusts first, such as `InRelease`. Each
+//! version of it is a *generation*, which lists other files with their digests, including the package indexes. Each
+//! package index is stored as a [`Catalogue`](super::catalogue::Catalogue) under its digest, so all mirrors, suites and
+//! generations with the same index share one copy.
 //!
-//! Only the newest generation promises anything, and of packages only where the list that it names has been read: a promise that
-//! is out of date would refuse right bytes. Older ones still say what may not be thrown away.
+//! Expected checksums come from the generation that the client has, or else from the newest one, because an outdated
+//! checksum would reject a correct download. Checksums for packages are available once the package index has been
+//! parsed. Older generations also determine which cached files must be kept.
 //!
-//! Requests look things up while metadata is read: no lock that they take is held while a file is.
+//! Requests can perform lookups while metadata is being parsed: no lock that they need is held while a file is read.
 
 mod folder;
 mod learning;
@@ -41,29 +43,30 @@ use paths::{decoded, ending, prefixes};
 pub use state::ROOTS_MAX;
 use state::{Generation, Root, State};
 
-/// Other mirrors that are named for one content.
+/// Maximum number of alternative mirrors returned for one file.
 const MIRRORS_MAX: usize = 4;
 
-/// The BLAKE3 of a content.
+/// The BLAKE3 hash of a file's content.
 pub type ContentId = [u8; 32];
 
-/// See the module head.
+/// The known generations of all repositories. The module documentation explains the terms.
 #[derive(Debug, Default)]
 pub struct Generations {
-    /// The folder on disk; nowhere in tests of others.
+    /// The directory that persists this state. `None` in tests of other modules.
     folder: Option<Folder>,
     state: RwLock<State>,
-    /// The metadata that is being read.
+    /// Counts the metadata files that are currently being parsed.
     underway: RwLock<Underway>,
-    /// Held while a root is taken in and written down, so that nobody deletes what another has just written.
+    /// Held while top-level metadata is added and saved, so that one thread cannot delete files that another has just
+    /// written.
     writing: Mutex<()>,
     epoch: AtomicU64,
     pages: Pages,
-    /// Tells that something has been read.
+    /// Notifies waiting requests whenever a metadata file has been parsed.
     read: watch::Sender<()>,
 }
 
-/// A list that a root names, which may have arrived before it.
+/// A file listed in top-level metadata, with its expected checksum. The file may already be in the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
     pub url: Url,
@@ -71,10 +74,10 @@ pub struct Listed {
 }
 
 impl Generations {
-    /// Takes up what an earlier run has learnt. Blocks.
+    /// Loads the state that a previous run saved in `path`. This function blocks.
     ///
     /// # Errors
-    /// The folder cannot be made. What is damaged in it is left out.
+    /// Fails if the directory cannot be created or listed. Corrupt files in it are skipped.
     pub fn open(path: &Path) -> io::Result<Self> {
         let (folder, records) = Folder::open(path)?;
         let generations = Self::default();
@@ -96,20 +99,22 @@ impl Generations {
         Ok(Self { folder: Some(folder), ..generations })
     }
 
-    /// Tells whenever metadata has been read.
+    /// Returns a receiver that is notified whenever a metadata file has been parsed.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.read.subscribe()
     }
 
-    /// Changes whenever a promise may have.
+    /// Returns a counter that increases whenever an expected checksum may have changed.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// Returns the promise of a generation about a URL: the client's one, which `handed` finds by the URL of its root, else the current one.
-    /// Waits a little when it is not known yet and metadata of its repository is just being read.
+    /// Returns the expected checksum for `url`, preferably from the client's generation and otherwise from the current
+    /// one. `handed` maps the URL of top-level metadata to the version that the client received. If the checksum is
+    /// unknown and the repository's metadata is being parsed, this waits briefly.
     ///
-    /// Lists that count and name different contents promise nothing: only upstream can say which is right.
+    /// If the applicable package indexes disagree about the file, they provide no checksum, because only upstream can
+    /// tell which of them is right.
     pub async fn promise(&self, url: &Url, handed: impl Fn(&Url) -> Option<ContentId>) -> Option<Promise> {
         let of_client = || self.agreed(url, |root_url, root| root.generation(handed(root_url)));
         if let Some(promise) = of_client() {
@@ -125,7 +130,8 @@ impl Generations {
         learnt.or_else(|| self.current(url)).or_else(|| self.on_page(url))
     }
 
-    /// Do generations that are remembered name different contents under this URL? Then what is right depends on who asks.
+    /// Returns whether the retained generations list different content for `url`. If so, the correct content depends on
+    /// which generation the client has.
     pub fn varies(&self, url: &Url) -> bool {
         let all = |_: &Url, root: &Root, rest: &str| {
             let promises = root.generations.iter().flat_map(|generation| generation.promises(root, rest));
@@ -134,17 +140,17 @@ impl Generations {
         self.find_all(url, all).is_some_and(|promises| !agree(&promises.concat()))
     }
 
-    /// Bytes that all of this takes on disk.
+    /// Returns the disk space used by catalogues and saved top-level metadata, in bytes.
     pub fn bytes(&self) -> u64 {
         self.state().bytes()
     }
 
-    /// Returns the promise of the current generation about a URL.
+    /// Returns the expected checksum for `url` according to the current generation.
     pub fn current(&self, url: &Url) -> Option<Promise> {
         self.agreed(url, |_, root| root.generations.first())
     }
 
-    /// The root whose current generation says what a URL has to be.
+    /// Returns the URL of the top-level metadata whose current generation has a checksum for `url`.
     pub fn root_of(&self, url: &Url) -> Option<Url> {
         self.find(url, |root_url, root, rest| {
             let is_named = !root.generations.first()?.promises(root, rest).is_empty();
@@ -152,13 +158,14 @@ impl Generations {
         })
     }
 
-    /// Is anything known of this root?
+    /// Returns whether any generation of the top-level metadata at `root` is known.
     pub fn knows(&self, root: &Url) -> bool {
         self.state().root(root).is_some()
     }
 
-    /// The files that generations of a root name, each with what takes its place in the next and differs from the current. Of what is no list of
-    /// packages only the current generation counts: an index that one client wanted once is not brought along for long.
+    /// Pairs each file listed by the known generations of `url` with its replacement in `next`, if the replacement
+    /// differs from the current generation. For files other than package indexes, only the current generation is
+    /// considered, so that a file that one client requested once is not prefetched for long.
     pub fn parts(&self, url: &Url, next: &Listing) -> Vec<(Listed, Listed)> {
         let state = self.state();
         let Some((root, current)) = state.root(url).and_then(|root| Some((root, root.generations.first()?))) else {
@@ -181,7 +188,7 @@ impl Generations {
         parts.collect()
     }
 
-    /// Does any generation that is remembered name it?
+    /// Returns whether any retained generation lists `url`.
     pub fn is_named(&self, url: &Url) -> bool {
         let named = self.find(url, |_, root, rest| {
             root.generations.iter().find(|generation| generation.names(root, rest)).map(|_| ())
@@ -189,14 +196,14 @@ impl Generations {
         named.is_some()
     }
 
-    /// URLs at which other mirrors have the package of this one: those whose current generation has the same list.
+    /// Returns the URLs of this package on other mirrors whose current generation has the same package index.
     pub fn mirrors(&self, url: &Url) -> Vec<Url> {
         let list = self.find(url, |_, root, rest| {
             let (list, _) = root.generations.first()?.package(rest)?;
             Some((list.to_owned(), rest.to_owned()))
         });
         let Some((list, rest)) = list else { return Vec::new() };
-        // The path as the client wrote it is as good for them.
+        // Reuse the client's percent-encoding of the path for the other mirrors.
         let below = rest.trim_start_matches(ABOVE);
         let Some(path) = ending(url, below) else { return Vec::new() };
         let path = format!("{}{path}", &rest[..rest.len() - below.len()]);
@@ -206,7 +213,8 @@ impl Generations {
         others.filter(|other| other != url).take(MIRRORS_MAX).collect()
     }
 
-    /// Returns the promises of the client's generations, by the URLs of their roots, about a package at an unknown place whose path ends as they write it.
+    /// Finds expected checksums for a package on an unknown mirror by matching the end of its URL against the package
+    /// paths in the client's generations. `handed` maps the URL of top-level metadata to the client's version.
     pub fn by_path(&self, url: &Url, handed: impl Fn(&Url) -> Option<ContentId>) -> Vec<Promise> {
         let state = self.state();
         let paths: Vec<String> = prefixes(url).filter_map(|base| decoded(&url.as_str()[base.len()..])).collect();
@@ -215,7 +223,7 @@ impl Generations {
         generations.filter_map(named).collect()
     }
 
-    /// Returns all known repositories, with the URL of the folder that has the packages of each.
+    /// Returns the status of every known repository, together with the base URL of its packages.
     pub fn status(&self) -> Vec<(Url, status::Root)> {
         let state = self.state();
         let status = state.roots().filter_map(|(base, url, root)| {
@@ -233,20 +241,21 @@ impl Generations {
         status.collect()
     }
 
-    /// Of a mirror's root that is not the one that is served: is it an earlier generation than that?
+    /// Returns whether `candidate`, a mirror's version of the top-level metadata, is older than the version being
+    /// served.
     pub fn is_older(&self, url: &Url, candidate: &Listing) -> bool {
         let state = self.state();
         let served = state.root(url).and_then(|root| root.generations.first()?.listing.made);
         served.zip(candidate.made).is_some_and(|(served, candidate)| candidate < served)
     }
 
-    /// From now on a root promises nothing, until another version of it arrives.
+    /// Drops all generations of the top-level metadata at `url`. It provides no checksums until a new version arrives.
     pub fn forget(&self, url: &Url) {
         self.change().remove(url);
         self.epoch.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns the common promise of these generations about a URL, if they agree.
+    /// Returns the expected checksum for `url` from the generations that `pick` selects, provided that they agree.
     fn agreed(&self, url: &Url, pick: impl for<'r> Fn(&Url, &'r Root) -> Option<&'r Generation>) -> Option<Promise> {
         let promises = self.find_all(url, |root_url, root, rest| {
             Some(pick(root_url, root)?.promises(root, rest)).filter(|promises| !promises.is_empty())
@@ -254,12 +263,14 @@ impl Generations {
         promises.map(|promises| promises.concat()).filter(|promises| agree(promises))?.into_iter().next()
     }
 
-    /// The first answer of a root whose repository the URL may belong to: the longest base first, of one base the newest root.
+    /// Calls `look` on the top-level metadata of the repositories that may contain `url` and returns the first result.
+    /// Longer base URLs come first, and within one base URL the newest metadata comes first.
     fn find<T>(&self, url: &Url, look: impl Fn(&Url, &Root, &str) -> Option<T>) -> Option<T> {
         self.find_all(url, look)?.into_iter().next()
     }
 
-    /// The answers of all roots of the first base that has any, never none; of the newest root first.
+    /// Returns all results of `look` for the first base URL that yields any, newest metadata first. The vector is never
+    /// empty.
     fn find_all<T>(&self, url: &Url, look: impl Fn(&Url, &Root, &str) -> Option<T>) -> Option<Vec<T>> {
         let state = self.state();
         if state.is_empty() || url.as_str().contains('?') {
@@ -286,7 +297,8 @@ impl Generations {
     }
 }
 
-/// Can all of these be of one content? Digests of different algorithms cannot be compared.
+/// Returns whether all checksums could describe the same file. If two use different algorithms, only their sizes are
+/// compared.
 fn agree(promises: &[Promise]) -> bool {
     let fits = |a: &Promise, b: &Promise| match a.digest.algorithm() == b.digest.algorithm() {
         true => a.digest == b.digest,

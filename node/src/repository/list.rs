@@ -1,6 +1,7 @@
-//! Lists of packages, read as streams.
+//! Parses package indexes as streams.
 //!
-//! Their text is not trusted: lengths are bounded before anything is kept, and a list that is none of its family is an error.
+//! The input is untrusted. Lengths are checked before anything is kept, and input that is not a package index of the
+//! expected family is an error.
 
 use std::io::{self, Read};
 
@@ -8,17 +9,18 @@ use super::expand::expand;
 use crate::family::package::bad;
 use crate::family::{Metadata, Package};
 
-/// Longest expanded list in bytes; Debian's largest has some 60 MB, Fedora's `primary` 300 MB.
+/// Maximum size of a decompressed package index, in bytes. Debian's largest is about 60 MB, and Fedora's `primary` is
+/// about 300 MB.
 const EXPANDED_MAX: u64 = 2 * 1024 * 1024 * 1024;
 
-/// Packages of one list.
+/// Maximum number of packages in one index.
 const PACKAGES_MAX: u64 = 4_000_000;
 
-/// Reads a list, compressed or not, and calls `each` for its packages in order. What has no digest is passed over, unless no package of the
-/// family has one.
+/// Parses a compressed or uncompressed package index and calls `each` for every package in order. Packages without a
+/// digest are skipped, except in families whose indexes never have digests.
 ///
 /// # Errors
-/// It is malformed or damaged, or `each` fails.
+/// Fails if the index is malformed or corrupt, or if `each` fails.
 pub fn read(
     family: &dyn Metadata,
     input: impl Read,

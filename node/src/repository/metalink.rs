@@ -1,5 +1,5 @@
-//! Reads lists of mirrors: metalinks (version 3.0 or RFC 5854), and plain lists with a base URL on each line. A metalink also has the digests of the
-//! repository's root. Pure.
+//! Parses mirror lists: metalinks (version 3.0 or RFC 5854) and plain lists with one base URL per line. A metalink also
+//! contains the digests of the repository's `repomd.xml`. This module does no I/O.
 
 use quick_xml::Reader;
 use quick_xml::XmlVersion::Explicit1_0;
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::content::{Algorithm, Digest, Url};
 
-/// Most mirrors that are used. The nearest come first, and a request tries only a few.
+/// Maximum number of mirrors taken from a list. The nearest mirrors come first, and a request tries only a few.
 pub const MIRRORS_MAX: usize = 32;
 
-/// How the URLs in a metalink end: they are those of the repository's root.
+/// The suffix of every URL in a metalink, because the URLs point to the repository's top-level metadata.
 pub const ROOT: &str = "/repodata/repomd.xml";
 pub const ROOT_NAME: &str = "repomd.xml";
 
-/// Most older versions that are permitted, and most digests of a version.
+/// Maximum number of older `repomd.xml` versions taken from a metalink. `HASHES_MAX` limits the digests per version.
 const VERSIONS_MAX: usize = 32;
 const HASHES_MAX: usize = 8;
 
 /// The content of a metalink or mirror list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MirrorList {
-    /// The base URLs of its mirrors, the preferred ones first.
+    /// The base URLs of the mirrors, in order of preference.
     pub mirrors: Vec<Url>,
     /// The permitted versions of `repomd.xml`, if the list has them.
     pub root: Option<Root>,
@@ -35,17 +35,17 @@ pub struct Root {
     pub older: Vec<Version>,
 }
 
-/// A version of `repomd.xml`. Its values need no escapes in XML.
+/// A version of `repomd.xml`. Its values can be written to XML without escaping.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Seconds since 1970.
+    /// The modification time in seconds since the Unix epoch.
     pub timestamp: Option<u64>,
     pub size: Option<u64>,
-    /// Algorithm (`sha256`) and hexadecimal digest.
+    /// Pairs of an algorithm name, such as `sha256`, and a hexadecimal digest.
     pub hashes: Vec<(String, String)>,
 }
 
-/// Why a document is of no use.
+/// The reason why a document cannot be used as a mirror list.
 #[derive(Debug, thiserror::Error)]
 pub enum BadList {
     #[error("it is no XML: {0}")]
@@ -56,10 +56,10 @@ pub enum BadList {
     NoMirrors,
 }
 
-/// Reads a list of either form. Mirrors by other schemes than http and https are left out.
+/// Parses a metalink or a plain mirror list. Mirrors that use neither HTTP nor HTTPS are skipped.
 ///
 /// # Errors
-/// It names no mirror.
+/// Fails if the document is not UTF-8, is malformed XML, or contains no usable mirror.
 pub fn read(document: &[u8]) -> Result<MirrorList, BadList> {
     let text = std::str::from_utf8(document).map_err(|_| BadList::Encoding)?;
     let text = text.trim_start_matches('\u{feff}').trim_start();
@@ -67,7 +67,7 @@ pub fn read(document: &[u8]) -> Result<MirrorList, BadList> {
     let named: Vec<Url> = match is_xml {
         true => {
             let mut found = urls(text)?;
-            // Equally preferred ones stay in the order of the document.
+            // The sort is stable, so mirrors of equal rank keep their order in the document.
             found.sort_by_key(|(rank, _)| *rank);
             found.into_iter().filter_map(|(_, url)| base(url.trim().strip_suffix(ROOT)?)).collect()
         }
@@ -85,12 +85,12 @@ pub fn read(document: &[u8]) -> Result<MirrorList, BadList> {
     }
 }
 
-/// Which versions of `repomd.xml` are permitted; `None` when the document has no digest of it.
+/// Extracts the permitted versions of `repomd.xml`. Returns `None` if the document has no digest for that file.
 fn root(text: &str) -> Option<Root> {
     let mut reader = Reader::from_str(text);
     let mut root = Root::default();
     let (mut inside, mut older) = (false, false);
-    // The element whose text is being read: its name, its `type` and the text.
+    // Holds the name, `type` attribute and text of the element that is being read.
     let mut open: Option<(String, Option<String>, String)> = None;
     loop {
         let event = reader.read_event().ok()?;
@@ -128,14 +128,14 @@ fn root(text: &str) -> Option<Root> {
 }
 
 impl Root {
-    /// The permitted versions, the current one first: the strongest digest of each that is known here, and its length in bytes.
+    /// Returns the preferred digest and the size in bytes of each permitted version, starting with the current one.
     pub fn versions(&self) -> impl Iterator<Item = (Digest, Option<u64>)> {
         std::iter::once(&self.current).chain(&self.older).filter_map(|version| Some((version.digest()?, version.size)))
     }
 }
 
 impl Version {
-    /// Of a file that is known by this digest.
+    /// Creates a version from a file's digest and size.
     pub fn of(digest: &Digest, size: Option<u64>) -> Self {
         Self { timestamp: None, size, hashes: vec![(digest.algorithm().name().to_owned(), digest.hex())] }
     }
@@ -146,7 +146,7 @@ impl Version {
             let (_, hex) = self.hashes.iter().find(|(kind, _)| kind == algorithm.name())?;
             Digest::from_hex(algorithm, hex)
         };
-        // SHA-256 first, as in the metadata of repositories: a file is known by one digest then.
+        // Prefer SHA-256, which repository metadata also uses, so that a file is cached under a single digest.
         [Sha256, Sha512, Sha384, Sha1, Md5].into_iter().find_map(of)
     }
 
@@ -155,7 +155,7 @@ impl Version {
             "timestamp" => self.timestamp = text.parse().ok(),
             "size" => self.size = text.parse().ok(),
             "hash" => {
-                // RFC 5854 has it with a dash.
+                // RFC 5854 spells algorithm names with a hyphen, as in `sha-256`.
                 let kind = kind.unwrap_or_default().replace('-', "").to_ascii_lowercase();
                 let digits = match kind.as_str() {
                     "md5" => 32,
@@ -176,7 +176,7 @@ impl Version {
     }
 }
 
-/// The texts of all `<url>` with their ranks.
+/// Returns the rank and text of every `<url>` element.
 fn urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
     let mut reader = Reader::from_str(text);
     let mut found = Vec::new();
@@ -189,7 +189,7 @@ fn urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
             (Event::CData(part), Some((_, url))) => url.push_str(part),
             (Event::GeneralRef(name), Some((_, url))) => {
                 url.extend(name.resolve_char_ref()?);
-                // A URL cannot have the other characters that XML escapes.
+                // Only `&amp;` matters, because a URL cannot contain the other characters that XML escapes.
                 url.extend((&**name == "amp").then_some('&'));
             }
             (Event::End(tag), Some(_)) if tag.local_name().as_ref() == "url" => found.extend(open.take()),
@@ -199,7 +199,8 @@ fn urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
     }
 }
 
-/// Lower is better: `priority` (RFC 5854 4.2.16.2, from 1), or `preference` of version 3.0 (from 100 down).
+/// Returns a mirror's rank, where lower is better. The rank comes from `priority` (RFC 5854 4.2.16.2, where 1 is best)
+/// or from the `preference` of Metalink 3.0 (where 100 is best).
 fn rank(tag: &BytesStart<'_>) -> Result<u32, quick_xml::Error> {
     let number = |name| -> Result<Option<u32>, quick_xml::Error> {
         Ok(attribute(tag, name)?.and_then(|value| value.trim().parse().ok()))
@@ -213,7 +214,8 @@ fn attribute(tag: &BytesStart<'_>, name: &str) -> Result<Option<String>, quick_x
     Ok(attribute.map(|attribute| attribute.normalized_value(Explicit1_0)).transpose()?.map(|value| value.into_owned()))
 }
 
-/// A mirror's base URL without a slash at its end. One with a variable is left out: only clients know its value.
+/// Parses a mirror's base URL and removes any trailing slash. URLs with a query string are rejected, as are URLs with a
+/// variable, whose value only the client knows.
 fn base(url: &str) -> Option<Url> {
     let url = url.trim_end_matches('/');
     Url::parse(url).ok().filter(|base| base.query().is_none() && !url.contains('$'))

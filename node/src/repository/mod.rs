@@ -1,5 +1,6 @@
-//! Repositories: which URLs of several mirrors are the same file. The configuration says so ([`Configured`]), or the metadata does
-//! ([`Generations`]). This room knows neither HTTP nor a package family by name. `daemon/metalinks.rs` fetches lists of mirrors.
+//! Determines which URLs on different mirrors refer to the same file, using the configuration ([`Configured`]) or
+//! repository metadata ([`Generations`]). This module does not depend on HTTP or on any specific package family. Mirror
+//! lists are fetched in `daemon/metalinks.rs`.
 
 pub mod catalogue;
 mod configured;
@@ -18,10 +19,10 @@ pub use crate::family::Promise;
 pub use configured::{Attempts, Configured, Repository};
 pub use generations::{ContentId, Generations, Listed, Outlook, ROOTS_MAX, Reading, asked_at};
 
-/// The key of a URL, and where its content can be fetched.
+/// The cache key for a requested URL, and the upstream URLs from which its content can be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Named {
     pub key: Url,
-    /// In order of preference, never empty.
+    /// The upstream URLs in order of preference. Never empty.
     pub sources: Vec<Url>,
 }

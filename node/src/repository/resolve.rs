@@ -1,8 +1,8 @@
-//! Resolves dependencies: the newest version of each wanted package, then a package for each of its needs, and so on. Pure: the same lists give the same
-//! answer.
+//! Resolves dependencies by selecting the newest version of each requested package and then, recursively, a package for
+//! each dependency. The result depends only on the package indexes.
 //!
-//! A package manager also looks at what a machine has. This finds what it would most likely download. Conflicts do not count: two machines may need
-//! two versions of one package.
+//! A real package manager also considers what is installed, so this only predicts what it would most likely download.
+//! Conflicts are ignored, because two machines may need different versions of the same package.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -11,22 +11,22 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::family::Metadata;
 use crate::family::relation::{Need, Provided, Relation};
 
-/// Most packages of an answer. A whole desktop with its recommendations has some four thousand.
+/// Maximum number of packages in a result. A full desktop with recommended packages has about four thousand.
 const CHOSEN_MAX: usize = 20_000;
 
-/// Most needs that are reported as missing.
+/// Maximum number of unsatisfied dependencies that are reported.
 const MISSING_MAX: usize = 1_000;
 
-/// Most packages that are looked at, which bounds the time.
+/// Maximum number of candidate packages examined. This limits the running time.
 const LOOKS_MAX: usize = 1_000_000;
 
-/// A package with its relations.
+/// A package with its dependencies and the names that it provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Package<'p> {
     pub name: &'p str,
     pub version: &'p str,
     pub arch: &'p str,
-    /// Without its own name.
+    /// The names that the package provides in addition to its own.
     pub provides: Vec<Provided<'p>>,
     pub needs: Vec<Need<'p>>,
 }
@@ -38,22 +38,22 @@ impl Package<'_> {
     }
 }
 
-/// The packages to choose from, all of one family, those of the preferred list first.
+/// The candidate packages, all from one family. Packages from preferred indexes come first.
 pub trait Packages {
     fn count(&self) -> usize;
 
-    /// `None` if it is damaged.
+    /// Returns the package at `index`, or `None` if its record is damaged.
     fn package(&self, index: usize) -> Option<Package<'_>>;
 }
 
-/// The answer.
+/// The result of dependency resolution.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolution {
-    /// Indices of packages: the wanted ones, then their dependencies, then those of these, and so on.
+    /// The indices of the selected packages in breadth-first order, starting with the requested ones.
     pub packages: Vec<usize>,
-    /// Needs that no package meets.
+    /// The dependencies that no package satisfies.
     pub missing: Vec<Missing>,
-    /// A limit was reached. What is here is right, but not all.
+    /// Whether a limit was reached, in which case the result is correct but incomplete.
     pub is_cut: bool,
 }
 
@@ -63,9 +63,10 @@ pub struct Missing {
     pub needed_by: Option<String>,
 }
 
-/// Finds the packages for `wanted`: names of packages, of something that packages provide, or names with `*` and `?` in them.
+/// Resolves `wanted` and its dependencies. Each entry is a package name, a provided name, or a pattern with `*` and
+/// `?`.
 ///
-/// Packages of `arch` are preferred, by default of the most frequent architecture.
+/// Packages for `arch` are preferred. It defaults to the most common architecture among the packages.
 pub fn resolve(packages: &impl Packages, family: &dyn Metadata, arch: Option<&str>, wanted: &[&str]) -> Resolution {
     let index = Index::of(packages, family);
     let arch = arch.unwrap_or(&index.common_arch);
@@ -90,7 +91,7 @@ pub fn resolve(packages: &impl Packages, family: &dyn Metadata, arch: Option<&st
             None => resolver.miss(name.clone(), None),
         }
     }
-    // Many packages need the same.
+    // Many packages share dependencies, so resolve each one only once per architecture.
     let mut seen: HashSet<(Need<'_>, &str)> = HashSet::new();
     while let Some((index, arch)) = open.pop_front() {
         let Some(package) = packages.package(index) else { continue };
@@ -112,9 +113,9 @@ pub fn resolve(packages: &impl Packages, family: &dyn Metadata, arch: Option<&st
     resolver.out
 }
 
-/// Which packages have or provide a name. It takes 8 bytes for each.
+/// Maps names to the packages that have or provide them, using 8 bytes per entry.
 struct Index {
-    /// A hash of the name, and the package; ascending.
+    /// Pairs of a name's hash and a package's position, in ascending order.
     names: Vec<(u32, u32)>,
     common_arch: String,
 }
@@ -143,7 +144,7 @@ impl Index {
         Self { names, common_arch: common.map(|(arch, _)| arch).unwrap_or_default() }
     }
 
-    /// Those that may have or provide the name, in order.
+    /// Returns, in order, the packages that may have or provide `name`. Hash collisions can cause false positives.
     fn named(&self, name: &str) -> impl Iterator<Item = usize> {
         let wanted = hash(name);
         let from = self.names.partition_point(|(hash, _)| *hash < wanted);
@@ -162,14 +163,14 @@ struct Resolver<'r, P> {
     family: &'r dyn Metadata,
     index: &'r Index,
     arch: &'r str,
-    /// How many more packages may be looked at.
+    /// How many more candidate packages may be examined.
     looks: usize,
     chosen: HashSet<usize>,
     out: Resolution,
 }
 
 impl<'r, P: Packages> Resolver<'r, P> {
-    /// The wanted names, each once, with the matches of a pattern in its place.
+    /// Expands the patterns in `wanted` to package names and removes duplicates.
     fn names(&mut self, wanted: &[&str]) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let mut names = Vec::new();
@@ -198,7 +199,7 @@ impl<'r, P: Packages> Resolver<'r, P> {
         self.packages.package(index)
     }
 
-    /// Does a chosen package meet it?
+    /// Returns whether an already selected package satisfies `need`.
     fn is_met(&mut self, need: &Need<'_>) -> bool {
         let (index, family) = (self.index, self.family);
         need.any_of.iter().any(|relation| {
@@ -208,7 +209,7 @@ impl<'r, P: Packages> Resolver<'r, P> {
         })
     }
 
-    /// The package that meets a relation best, for one that needs it on this architecture.
+    /// Returns the best package that satisfies `relation` for a dependent package on `arch`.
     fn best(&mut self, relation: &Relation<'_>, arch: &str) -> Option<usize> {
         let mut best: Option<(usize, Package<'r>)> = None;
         for index in self.index.named(relation.name) {
@@ -222,8 +223,9 @@ impl<'r, P: Packages> Resolver<'r, P> {
         best.map(|(index, _)| index)
     }
 
-    /// Better is: what runs there; what has the name itself; then, because something must decide, the shorter name, or the first by
-    /// the alphabet; of one name the newest version; what is made for the architecture; what was there before.
+    /// Returns whether `package` is a better candidate than `than`. The criteria, in order, are: it runs on `arch`; it
+    /// has the requested name itself; its name is shorter, or else first alphabetically (arbitrary tie-breakers); its
+    /// version is newer; it is architecture-specific. On a tie, `than` is kept.
     fn is_better(&self, package: &Package<'_>, than: &Package<'_>, name: &str, arch: &str) -> bool {
         let runs = |package: &Package<'_>| match package.arch {
             own if own == arch || self.family.is_for_all(own) => 0,
@@ -236,7 +238,8 @@ impl<'r, P: Packages> Resolver<'r, P> {
         order.then_with(|| self.family.is_for_all(package.arch).cmp(&self.family.is_for_all(than.arch))).is_lt()
     }
 
-    /// Chooses a package. Returns it with the architecture for its own needs, or `None` if it was chosen before.
+    /// Selects a package and returns it with the architecture to use for its dependencies. Returns `None` if it was
+    /// already selected.
     fn choose(&mut self, index: usize, arch: &'r str) -> Option<(usize, &'r str)> {
         if !self.chosen.insert(index) {
             return None;
@@ -254,11 +257,11 @@ impl<'r, P: Packages> Resolver<'r, P> {
     }
 }
 
-/// Does a name match a pattern, in which `*` is any text and `?` any byte?
+/// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
 pub fn fits(pattern: &str, name: &str) -> bool {
     let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
     let (mut p, mut n) = (0, 0);
-    // Position of the last star, and where its text ends for now.
+    // For backtracking, remember the position of the last `*` and where its match currently ends in `name`.
     let mut star: Option<(usize, usize)> = None;
     while n < name.len() {
         match pattern.get(p) {

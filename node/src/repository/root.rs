@@ -1,4 +1,5 @@
-//! Roots of repositories: the files that a client trusts first, and what they name.
+//! Recognises and parses top-level metadata: the file in a repository that clients trust first, and that lists the
+//! other files.
 
 use std::io::{self, Read};
 
@@ -10,28 +11,29 @@ use crate::family::listing::{Below, signed_text};
 use crate::family::package::bad;
 use crate::family::{Family, Listing, Metadata, lists_digests};
 
-/// Longest root in bytes; Ubuntu's has less than two million.
+/// Maximum size of a top-level metadata file, in bytes. Ubuntu's is smaller than 2 MB.
 const BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// The folders that a root is about.
+/// The kind of content that a top-level metadata file describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Packages of this family.
+    /// A package repository of the given family.
     Packages(Family),
-    /// An installation tree: `.treeinfo`.
+    /// An installation tree, described by `.treeinfo`.
     Tree,
-    /// The files beside it: `SHA256SUMS` and its kin.
+    /// Files in the same directory, described by `SHA256SUMS` or a similar checksum file.
     Digests,
 }
 
 impl Kind {
-    /// Does it list packages? The others list images, which boot loaders request without reading the list. So these need no signature, and nothing
-    /// that they name is waited for.
+    /// Returns whether this metadata lists packages. The other kinds list images, which boot loaders request without
+    /// reading the metadata. Those kinds therefore need no signature, and are served without waiting for the files that
+    /// they list.
     pub fn lists_packages(self) -> bool {
         self.metadata().is_some()
     }
 
-    /// The family of the packages that it lists.
+    /// Returns the package family, or `None` if the metadata does not list packages.
     pub fn family(self) -> Option<Family> {
         match self {
             Self::Packages(family) => Some(family),
@@ -39,23 +41,23 @@ impl Kind {
         }
     }
 
-    /// How that family lists them.
+    /// Returns the metadata rules of the package family, if there is one.
     pub fn metadata(self) -> Option<&'static dyn Metadata> {
         self.family()?.metadata()
     }
 }
 
-/// The place of a root.
+/// The kind of a top-level metadata file and the directories that it describes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
     pub kind: Kind,
-    /// The folder of the files that it names: a URL that ends with a slash.
+    /// The URL of the directory that contains the listed files, with a trailing slash.
     pub folder: String,
-    /// The folder of the packages, likewise.
+    /// The base URL of the packages, with a trailing slash.
     pub base: String,
 }
 
-/// Is this the URL of a root?
+/// Returns the kind and directories of the top-level metadata at `url`, or `None` if `url` is any other file.
 pub fn place(url: &Url) -> Option<Place> {
     let text = url.as_str();
     if text.contains('?') {
@@ -70,22 +72,24 @@ pub fn place(url: &Url) -> Option<Place> {
     Some(Place { kind, folder: format!("{}/", below.files), base: format!("{}/", below.packages) })
 }
 
-/// Is this the URL of a root that names other files? A root that is itself the list of packages does not.
+/// Returns whether `url` is top-level metadata that refers to separate package indexes, rather than being the index
+/// itself.
 pub fn names_others(url: &Url) -> bool {
     place(url).and_then(|place| place.kind.metadata()?.root_reader()).is_some()
 }
 
-/// Of a file that not every repository has: the root that clients of such a repository read in its place, or without it.
+/// For an optional file such as `InRelease` or `Release.gpg`, returns the top-level metadata that clients use when the
+/// repository lacks that file.
 pub fn read_without(url: &Url) -> Option<Url> {
     let (folder, name) = url.as_str().rsplit_once('/')?;
     let root = Family::ALL.iter().find_map(|family| family.metadata()?.read_without(name))?;
     Url::parse(&format!("{folder}/{root}")).ok()
 }
 
-/// All bytes of a root.
+/// Reads a whole top-level metadata file into memory.
 ///
 /// # Errors
-/// It cannot be read, or is longer than the root of any repository.
+/// Fails if reading fails or the file is larger than `BYTES_MAX`.
 pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     content.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -95,10 +99,10 @@ pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Reads a root. If it is itself the list of packages, the answer has only its digest.
+/// Parses top-level metadata. If the file is itself the package index, the result contains only the file's digest.
 ///
 /// # Errors
-/// It is none, or malformed.
+/// Fails if `bytes` is not valid metadata of this kind.
 pub fn read(kind: Kind, bytes: &[u8]) -> io::Result<Listing> {
     match kind {
         Kind::Packages(family) => match family.metadata().and_then(|metadata| metadata.root_reader()) {
@@ -259,7 +263,7 @@ mod tests {
         assert_eq!(listing.same[&by], listing.files["Packages.bz2"].digest);
     }
 
-    /// Of which real roots there are parts of.
+    /// Generates text from random fragments of real top-level metadata.
     fn pieces() -> impl Strategy<Value = String> {
         let known = prop::sample::select(vec![
             "<repomd>",
@@ -313,7 +317,7 @@ mod tests {
                         let leads_out = path.split('/').any(|part| matches!(part, "" | "." | ".."));
                         prop_assert!(!leads_out, "{path}");
                     }
-                    // A file that a root calls a list also has a digest there.
+                    // Every package index must also appear among the files with digests.
                     prop_assert!(listing.lists.iter().all(|path| listing.files.contains_key(path)));
                     prop_assert_eq!(listing.counterpart(&listing, "nothing"), None);
                 }

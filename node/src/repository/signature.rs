@@ -1,4 +1,5 @@
-//! Signatures of roots: where they are, and whether a trusted key has made them. `gpgv` verifies them, or `sqv` if only that is installed.
+//! Locates and verifies the signatures of top-level metadata. Verification uses `gpgv`, or `sqv` if `gpgv` is not
+//! installed.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -15,7 +16,7 @@ use crate::content::Url;
 use crate::family::Signed;
 use crate::os::process;
 
-/// Longest keyring in bytes.
+/// Maximum size of a keyring file, in bytes.
 const KEYRING_MAX: u64 = 16 * 1024 * 1024;
 
 const NO_PROGRAM: &str = "neither gpgv nor sqv is installed, and a keyring is configured: install one of them";
@@ -23,24 +24,24 @@ const NO_PROGRAM: &str = "neither gpgv nor sqv is installed, and a keyring is co
 /// The programs that verify signatures, in the order of preference.
 const PROGRAMS: [(&str, &[&str]); 2] = [("gpgv", &["--quiet", "--status-fd", "2"]), ("sqv", &[])];
 
-/// A text that was signed once for [`examine`], and the key.
+/// A signed sample text with which [`examine`] tests verification. `SAMPLE_KEY` is the matching public key.
 const SAMPLE: &[u8] = include_bytes!("signature/sample.asc");
 const SAMPLE_KEY: &str = include_str!("signature/sample_key.asc");
 
-/// How long a verification may take.
+/// Timeout for one run of the verification program.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The place of a root's signature.
+/// The location of the signature for a top-level metadata file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Signature {
-    /// In the root itself: `InRelease`.
+    /// The signature is inline, as in `InRelease`.
     Within,
-    /// In a file beside it.
+    /// The signature is a detached file at this URL.
     Beside(Url),
 }
 
 impl Signature {
-    /// Of a root; `None` where it cannot be checked here.
+    /// Returns where the signature for the top-level metadata at `root` is, or `None` if the node cannot verify it.
     pub fn of(root: &Url) -> Option<Self> {
         let name = root.as_str().rsplit('/').next()?;
         match place(root)?.kind.metadata()?.signature(name) {
@@ -50,7 +51,7 @@ impl Signature {
         }
     }
 
-    /// The root that a file may be the signature of.
+    /// Returns the URL of the top-level metadata for which `file` would be the detached signature.
     pub fn root_of(file: &Url) -> Option<Url> {
         let text = file.as_str();
         let root = Url::parse(&text[..text.rfind('.')?]).ok()?;
@@ -58,10 +59,11 @@ impl Signature {
     }
 }
 
-/// Verifies a root. Blocks for seconds at most.
+/// Verifies top-level metadata against a detached `signature`, or against its inline signature if none is given. This
+/// blocks for up to `PATIENCE`.
 ///
 /// # Errors
-/// Says why it cannot be trusted.
+/// Returns a message that explains why the metadata cannot be trusted.
 pub fn verify(keyring: &Path, root: &[u8], signature: Option<&[u8]>) -> Result<(), String> {
     let keys = keys(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
     match signature {
@@ -70,7 +72,8 @@ pub fn verify(keyring: &Path, root: &[u8], signature: Option<&[u8]>) -> Result<(
     }
 }
 
-/// Was the text signed with one of the keys? The signature is handed over beside it: that is understood by every version of both programs.
+/// Checks that `text` was signed with a key in `keyrings`. The signature is always passed as a detached file, because
+/// all versions of `gpgv` and `sqv` support that.
 fn check(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String> {
     let memory = |bytes: &[u8]| in_memory(bytes).map_err(|error| format!("no memory for the signature check: {error}"));
     let keyrings = keyrings.iter().map(|keys| memory(keys)).collect::<Result<Vec<_>, _>>()?;
@@ -96,19 +99,20 @@ fn check(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String
     Err(NO_PROGRAM.into())
 }
 
-/// How the lines begin that `gpgv` prints for programs.
+/// The prefix of the machine-readable status lines that `gpgv` prints.
 const STATUS: &str = "[GNUPG:] ";
 
-/// One good signature of several is enough, as for apt: distributions sign with an old key and its successor, of which a keyring may have one.
+/// Returns whether the output of `gpgv` reports a good signature and no bad one. As in apt, one good signature is
+/// enough: distributions sign with both an old key and its successor, and a keyring may contain only one of them.
 fn has_good_signature(said: &str) -> bool {
     let words = || said.lines().filter_map(|line| line.strip_prefix(STATUS)?.split(' ').next());
     words().any(|word| word == "GOODSIG") && !words().any(|word| word == "BADSIG")
 }
 
-/// Can roots be verified with this keyring here? Blocks.
+/// Checks that this machine can verify signatures with `keyring`. This function blocks.
 ///
 /// # Errors
-/// Says why not.
+/// Returns a message that explains why verification is not possible.
 pub fn examine(keyring: &Path) -> Result<(), String> {
     let keys = keys(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
     if keys.is_empty() {
@@ -120,7 +124,7 @@ pub fn examine(keyring: &Path) -> Result<(), String> {
         .map_err(|why| format!("signatures cannot be checked with {}: {why}", keyring.display()))
 }
 
-/// Splits a signed text (RFC 9580, section 7) into the text and its signature. There must be nothing else.
+/// Splits a cleartext-signed message (RFC 9580, section 7) into its text and signature. Any other content is an error.
 fn signed_text(root: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
     const BEGIN: &[u8] = b"-----BEGIN PGP SIGNED MESSAGE-----\n";
     const SIGNATURE: &[u8] = b"\n-----BEGIN PGP SIGNATURE-----";
@@ -132,14 +136,14 @@ fn signed_text(root: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
     let is_one = places(BEGIN).count() == 1 && places(END).count() == 1;
     let at = places(SIGNATURE).next().filter(|at| is_whole && is_one && *at >= BEGIN.len());
     let at = at.ok_or("it is not one signed text and nothing else")?;
-    // Nobody has signed the fields before the empty line. Only the one that names digests is permitted.
+    // The headers before the first empty line are not signed, so only `Hash` is permitted.
     let mut lines = root[BEGIN.len()..at].split(|byte| *byte == b'\n');
     while let Some(line) = lines.next().filter(|line| !line.trim_ascii().is_empty()) {
         if !line.starts_with(b"Hash: ") {
             return Err("it has fields before its text that nobody has signed".into());
         }
     }
-    // Lines lose the spaces at their ends, and the dash that kept them from being taken for a heading.
+    // Restore the text that was signed by removing trailing whitespace and dash-escaping.
     let line = |line: &'_ [u8]| {
         let length = line.iter().rposition(|byte| !b" \t\r".contains(byte)).map_or(0, |last| last + 1);
         let line = &line[..length];
@@ -149,13 +153,13 @@ fn signed_text(root: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
 }
 
 fn in_memory(bytes: &[u8]) -> io::Result<OwnedFd> {
-    // The program that verifies inherits it.
+    // Close-on-exec is not set, because the verification program must inherit this file descriptor.
     let file = memfd_create("imirror", MemfdFlags::empty())?;
     File::from(file.try_clone()?).write_all(bytes)?;
     Ok(file)
 }
 
-/// A keyring as `gpgv` reads it, which knows no armour (RFC 9580 6.2).
+/// Loads a keyring in binary form, because `gpgv` cannot read ASCII armour (RFC 9580 6.2).
 fn keys(path: &Path) -> io::Result<Vec<u8>> {
     if std::fs::metadata(path)?.len() > KEYRING_MAX {
         return Err(io::Error::other("it is larger than any keyring"));
@@ -173,7 +177,7 @@ fn dearmoured(text: &str) -> io::Result<Vec<u8>> {
     let mut keys = Vec::new();
     for block in text.split(KEY_BLOCK).skip(1) {
         let body = block.split("-----END").next().unwrap_or_default();
-        // Fields of the armour end with an empty line; the last line that begins with `=` is a checksum.
+        // Skip the armour headers, which end with an empty line, and the checksum line, which starts with `=`.
         let lines = body.lines().skip(1).map(str::trim).skip_while(|line| line.contains(':') || line.is_empty());
         let base64: String = lines.filter(|line| !line.starts_with('=')).collect();
         let decoded = base64::engine::general_purpose::STANDARD.decode(base64).map_err(io::Error::other)?;

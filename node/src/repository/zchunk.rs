@@ -1,7 +1,7 @@
-//! zchunk (`.zck`): pieces that are compressed one by one, so that clients fetch only those that have changed, after a header that lists
-//! them. Here it is read from front to end.
+//! Decompresses zchunk (`.zck`) files. The format has a header that lists separately compressed chunks, so that clients
+//! can download only the chunks that changed. This module reads a file sequentially.
 //!
-//! The checksums of the pieces are not verified: the digest of the whole file has been.
+//! Chunk checksums are not verified, because the digest of the whole file has already been checked.
 
 use std::io::{self, Read};
 
@@ -9,39 +9,40 @@ use zstd::bulk::Decompressor;
 
 pub(super) const MAGIC: &[u8] = b"\0ZCK1";
 
-/// Longest header in bytes; Fedora's largest have some two million.
+/// Maximum header size in bytes. Fedora's largest headers are about 2 MB.
 const HEADER_MAX: u64 = 32 * 1024 * 1024;
 
-/// Largest piece in bytes; zchunk itself makes none over ten million.
+/// Maximum chunk size in bytes. The zchunk tool never creates chunks larger than 10 MB.
 const CHUNK_MAX: usize = 32 * 1024 * 1024;
 
-/// Flags of the header: there are elements that may be skipped; each piece also has the check sum of what it expands to.
+/// The header flag for optional elements, which can be skipped. The next flag, `EXPANDED_SUMS`, means that each chunk
+/// also has a checksum of its decompressed data.
 const OPTIONAL_ELEMENTS: u64 = 1 << 1;
 const EXPANDED_SUMS: u64 = 1 << 2;
 
-/// Lengths of a piece in bytes.
+/// The compressed and decompressed sizes of a chunk, in bytes.
 struct Chunk {
     packed: usize,
     expanded: usize,
 }
 
-/// Reads the expanded content of a file.
+/// A reader that yields the decompressed content of a zchunk file.
 pub(super) struct Zchunk<R> {
     input: R,
-    /// None where the pieces are not compressed.
+    /// `None` if the chunks are not compressed.
     decompressor: Option<Decompressor<'static>>,
     chunks: std::vec::IntoIter<Chunk>,
     packed: Vec<u8>,
     expanded: Vec<u8>,
-    /// How much of `expanded` has been read.
+    /// The number of bytes of `expanded` that have already been returned.
     at: usize,
 }
 
 impl<R: Read> Zchunk<R> {
-    /// Reads the header, magic and all.
+    /// Reads the header, including the magic number, and the compression dictionary.
     ///
     /// # Errors
-    /// It is cut, malformed, or of a form that is not known.
+    /// Fails if the file is truncated, is malformed, or uses an unsupported feature.
     pub(super) fn new(mut input: R) -> io::Result<Self> {
         let mut magic = [0; MAGIC.len()];
         input.read_exact(&mut magic)?;
@@ -65,7 +66,7 @@ impl<R: Read> Zchunk<R> {
             expanded: Vec::new(),
             at: 0,
         };
-        // The first piece is the dictionary of the others, which may be empty.
+        // The first chunk, which may be empty, is the compression dictionary for the others.
         let dictionary = file.chunks.next().ok_or_else(|| bad("there is no dictionary"))?;
         if is_compressed {
             file.decompressor = Some(Decompressor::new()?);
@@ -109,7 +110,7 @@ impl<R: Read> Read for Zchunk<R> {
     }
 }
 
-/// Are the pieces compressed, and how long are they?
+/// Parses the header. Returns whether the chunks are compressed, and their sizes.
 fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
     skip(header, sum)?;
     let flags = number(header)?;
@@ -148,7 +149,7 @@ fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
 
 fn checksum_length(kind: u64) -> io::Result<u64> {
     match kind {
-        // SHA-1, SHA-256, SHA-512, and the beginning of that.
+        // The types are SHA-1, SHA-256, SHA-512 and SHA-512 truncated to 128 bits.
         0 => Ok(20),
         1 => Ok(32),
         2 => Ok(64),
@@ -157,7 +158,8 @@ fn checksum_length(kind: u64) -> io::Result<u64> {
     }
 }
 
-/// Seven bits a byte, the lowest first; the last one has its highest bit set.
+/// Reads a variable-length integer with seven bits per byte, least significant first. The last byte has its top bit
+/// set.
 fn number(input: &mut impl Read) -> io::Result<u64> {
     let mut number = 0u64;
     for shift in (0..63).step_by(7) {
@@ -198,7 +200,7 @@ pub(super) mod tests {
         bytes
     }
 
-    /// A file of these pieces, of which the first is the dictionary.
+    /// Builds a zchunk file from `pieces`. The first piece is the dictionary.
     pub(in crate::repository) fn zchunk(flags: u64, is_compressed: bool, pieces: &[&[u8]]) -> Vec<u8> {
         let mut compressor = zstd::bulk::Compressor::new(3).unwrap();
         let (mut index, mut data) = ([written(3), written(pieces.len())].concat(), Vec::new());
@@ -251,7 +253,7 @@ pub(super) mod tests {
 
     #[test]
     fn what_zchunk_itself_wrote() {
-        // The list of a repository without packages, by createrepo_c 0.20 with zchunk 1.2.
+        // This is the package index of an empty repository, written by createrepo_c 0.20 with zchunk 1.2.
         const LIST: &str = "005a434b3181dd1e09ebe67604c2e01efe83ca46cf562d4e4c966f7562151df00ad1f41f98c39094b39e556314b90e75dd1c4752f60359dbe6d4e965\
          bb1de015b5be7d0ca131438082b98383000000000000000000000000000000008080126a4a3cf8b4c8be8d75b1b4172c1aa1f51c81ceea48d68e91e1\
          1a3a8d9f54a484f950948b8028b52ffd209c650300d2c6171a70b73a086d5a2b71db5f326f95000139461c96c0b220f9ff0d3804f2e249aea296a5a0\

@@ -1,14 +1,14 @@
-//! Keeps the knowledge of repositories on disk.
+//! Persists repository metadata on disk.
 //!
 //! ```text
-//! catalogue/roots                        which roots there are, with their generations
-//! catalogue/roots.log                    those that have changed since that was written
-//! catalogue/mirrors                      mirrors that are known by their lists alone
-//! catalogue/<blake3>.root                a root as it came
-//! catalogue/<algorithm>-<digest>.list    a list as a catalogue
+//! catalogue/roots                        the known top-level metadata files and their generations
+//! catalogue/roots.log                    records that have changed since `roots` was written
+//! catalogue/mirrors                      mirrors recognised only by their package indexes
+//! catalogue/<blake3>.root                an unmodified copy of a top-level metadata file
+//! catalogue/<algorithm>-<digest>.list    a package index converted to a catalogue
 //! ```
-//! All of it can be lost: it is learnt again from the metadata that clients ask for. What is damaged is deleted, and read again from the store
-//! as soon as a client gets its root.
+//! Losing these files is harmless, because they are rebuilt from the metadata that clients request. A corrupt file is
+//! deleted, and is rebuilt from the cache when a client next receives the repository's top-level metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,7 +23,7 @@ use super::ContentId;
 use crate::os::clock::Timestamp;
 use crate::repository::catalogue::Catalogue;
 
-/// The record of a root.
+/// The saved state of one top-level metadata URL.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) url: String,
@@ -34,30 +34,31 @@ pub(super) struct Record {
 #[derive(Debug)]
 pub(super) struct Folder {
     path: PathBuf,
-    /// Records in `roots.log`.
+    /// The number of records in `roots.log`.
     logged: AtomicUsize,
 }
 
 impl Folder {
-    /// With what an earlier run has left in it.
+    /// Opens or creates the directory and returns the records that a previous run saved there.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<Record>)> {
         fs::create_dir_all(path)?;
         let read = |name: &str| fs::read(path.join(name)).unwrap_or_default();
         let mut records: Vec<Record> = postcard::from_bytes(&read("roots")).unwrap_or_default();
         let log = read("roots.log");
         let mut rest = &log[..];
-        // The last one may be torn.
+        // A crash may have left the last record incomplete.
         while let Ok((record, after)) = postcard::take_from_bytes::<Record>(rest) {
             records.push(record);
             rest = after;
         }
-        // Of a root the last one counts.
+        // If a URL has several records, the last one wins.
         let latest: BTreeMap<String, Record> = records.into_iter().map(|record| (record.url.clone(), record)).collect();
         let folder = Self { path: path.to_owned(), logged: AtomicUsize::default() };
         Ok((folder, latest.into_values().collect()))
     }
 
-    /// Writes all roots down, or, as long as few have changed, only `changed`. A failure costs that they have to be learnt again.
+    /// Appends `changed` to the log while the log is short, and otherwise rewrites all records. A failure is only
+    /// logged, because the metadata can be parsed again.
     pub(super) fn record(&self, changed: Option<Record>, count: usize, all: impl FnOnce() -> Vec<Record>) {
         let written = match changed.filter(|_| self.logged.load(Ordering::Relaxed) < count / 4 + 16) {
             Some(record) => self.log(&record),
@@ -87,7 +88,7 @@ impl Folder {
         fs::rename(new, self.path.join(name))
     }
 
-    /// Mirrors with the base that each is one of.
+    /// Loads the saved mirrors as pairs of a mirror URL and the base URL of its repository.
     pub(super) fn mirrors(&self) -> Vec<(String, String)> {
         let text = fs::read_to_string(self.path.join("mirrors")).unwrap_or_default();
         text.lines().filter_map(|line| line.split_once(' ')).map(|(a, b)| (a.to_owned(), b.to_owned())).collect()
@@ -100,7 +101,7 @@ impl Folder {
         }
     }
 
-    /// A root, if it is as it was.
+    /// Loads a saved top-level metadata file. Returns `None` if it is missing or does not match its hash.
     pub(super) fn root(&self, object: &ContentId) -> Option<Vec<u8>> {
         let bytes = fs::read(self.path.join(root_file(object))).ok()?;
         (blake3::hash(&bytes).as_bytes() == object).then_some(bytes)
@@ -110,12 +111,13 @@ impl Folder {
         fs::write(self.path.join(root_file(object)), bytes)
     }
 
-    /// Returns the path of the list of this name.
+    /// Returns the path of the catalogue file for the package index `name`.
     pub(super) fn list_path(&self, name: &str) -> PathBuf {
         self.path.join(list_file(name))
     }
 
-    /// A useless list is deleted, so that it is missed once.
+    /// Opens the catalogue for the package index `name`. A corrupt file is deleted, so that it causes an error only
+    /// once.
     pub(super) fn list(&self, name: &str) -> io::Result<Arc<Catalogue>> {
         let path = self.list_path(name);
         let opened = Catalogue::open(&path).map(Arc::new);
@@ -131,7 +133,8 @@ impl Folder {
         names.iter().for_each(|name| drop(fs::remove_file(self.path.join(name))));
     }
 
-    /// Deletes what nothing needs, and what a crash has left of a list. Nobody may write meanwhile.
+    /// Deletes unused metadata files and temporary files left by a crash. No other thread may write to the directory
+    /// meanwhile.
     pub(super) fn sweep(&self, needed: &BTreeSet<String>) -> io::Result<()> {
         for file in fs::read_dir(&self.path)?.flatten() {
             let name = file.file_name().to_string_lossy().into_owned();

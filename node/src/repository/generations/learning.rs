@@ -1,5 +1,5 @@
-//! How the node learns what repositories have: metadata that has landed is read behind the requests. What asks about a repository meanwhile waits
-//! a little.
+//! Parses newly cached repository metadata in the background. Requests for files in the same repository wait briefly
+//! for the result.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,14 +22,16 @@ use crate::repository::catalogue::Catalogue;
 use crate::repository::root;
 use crate::repository::signature::Signature;
 
-/// How long a request waits for lists of packages that are just being read; after that it does without.
+/// How long a request waits for package indexes that are being parsed before it continues without them.
 pub(super) const PATIENCE: Duration = Duration::from_millis(1500);
 
-/// The same for a root. It is short, and a client that has it wants the lists that it names, not those of the one before; but a disk may
-/// be busy, and package managers give up after ten seconds without a byte.
+/// How long a request waits for top-level metadata that is being parsed. Parsing is quick, and a client with the new
+/// metadata needs the new package indexes. The limit allows for a busy disk, but stays below the ten seconds of silence
+/// after which package managers give up.
 const ROOT_PATIENCE: Duration = Duration::from_secs(6);
 
-/// Metadata that has landed and is to be read; as long as this lives, requests for what it may name wait a little.
+/// A pending job to parse cached metadata. While this value exists, requests for files in the same repository wait
+/// briefly.
 pub struct Reading {
     generations: Arc<Generations>,
     base: String,
@@ -42,7 +44,7 @@ enum What {
     List(Arc<str>, Family),
 }
 
-/// How many roots and lists are being read, by the base of their repository.
+/// Maps each repository's base URL to the numbers of top-level metadata files and package indexes being parsed.
 #[derive(Debug, Default)]
 pub(super) struct Underway(BTreeMap<String, (usize, usize)>);
 
@@ -57,9 +59,11 @@ impl Underway {
 }
 
 impl Generations {
-    /// Metadata has landed: is it to be read? From now until what is returned is dropped requests wait for that a little.
+    /// Reports a newly cached metadata file and returns a parse job if the file needs parsing. Requests for the
+    /// repository wait briefly until the job is dropped.
     ///
-    /// A list may come from a mirror whose own root nobody has asked for. It is known by its digest, and so is the mirror from then on.
+    /// A package index can come from a mirror whose top-level metadata was never requested. Such an index is recognised
+    /// by its digest, and the mirror is then recorded too.
     pub fn arrived(self: &Arc<Self>, url: &Url, object: ContentId, digest: Option<&Digest>) -> Option<Reading> {
         let (base, what) = match root::place(url) {
             Some(place) => {
@@ -82,8 +86,8 @@ impl Generations {
         Some(Reading { generations: self.clone(), base, what })
     }
 
-    /// Something with this digest has been found at a URL: if it is a list of packages, all that lies there belongs to the repository that names
-    /// it. Returns the list, with the base of that repository.
+    /// Checks whether the file at `url` is a known package index, and if so records its server as a mirror of that
+    /// repository. Returns the repository's base URL with the name and family of the index.
     pub fn learn_place(&self, url: &Url, digest: Option<&Digest>) -> Option<(String, (Arc<str>, Family))> {
         let digest = digest?;
         self.naming(url, digest).or_else(|| {
@@ -92,7 +96,8 @@ impl Generations {
         })
     }
 
-    /// The list with this digest that a current generation of the URL's repository names, with the base of that.
+    /// Finds the package index with `digest` in a current generation of the repository that contains `url`. Also
+    /// returns the repository's base URL.
     fn naming(&self, url: &Url, digest: &Digest) -> Option<(String, (Arc<str>, Family))> {
         let state = self.state();
         state.bases_of(url).find_map(|(place, roots)| {
@@ -101,7 +106,7 @@ impl Generations {
         })
     }
 
-    /// The repository that has this list elsewhere has one more mirror.
+    /// Records the location of `url` as a new mirror of the repository that lists a package index with `digest`.
     fn learn_mirror(&self, url: &Url, digest: &Digest) -> Option<()> {
         let (mirror, base) = self.state().mirrored(url, digest)?;
         tracing::info!(%mirror, %base, "a mirror has the same list of packages");
@@ -114,8 +119,8 @@ impl Generations {
         Some(())
     }
 
-    /// A client gets a root that has been stored for long: is what was learnt of it lost? Then it is to be read again, as if it had
-    /// [`Self::arrived`] now.
+    /// Checks, when cached top-level metadata is served, whether its parsed state has been lost. If so, returns a job
+    /// that parses it again, as [`Self::arrived`] does for a new file.
     pub fn relearn(self: &Arc<Self>, root: &Url, object: ContentId) -> Option<Reading> {
         let is_lost = {
             let (state, place) = (self.state(), root::place(root)?);
@@ -127,7 +132,7 @@ impl Generations {
         if is_lost { self.arrived(root, object, None) } else { None }
     }
 
-    /// Waits until nothing is being read of a URL's repository, or patience ends.
+    /// Waits until no metadata is being parsed for the repository that contains `url`, or until the timeout expires.
     pub(super) async fn settled(&self, url: &Url) {
         let (mut read, since) = (self.read.subscribe(), Instant::now());
         while let Some(patience) = self.patience(url)
@@ -135,7 +140,8 @@ impl Generations {
         {}
     }
 
-    /// How long what is asked about a URL may wait for what is being read of its repository. Nothing will name a root or its signature.
+    /// Returns how long a request for `url` may wait for metadata that is being parsed, or `None` if it need not wait.
+    /// Top-level metadata and its signature never wait, because no other file lists them.
     pub(super) fn patience(&self, url: &Url) -> Option<Duration> {
         let (state, underway) = (self.state(), self.underway.read());
         if underway.0.is_empty() || root::place(url).is_some() || Signature::root_of(url).is_some() {
@@ -145,7 +151,8 @@ impl Generations {
         of_url.map(|(roots, _)| if *roots > 0 { ROOT_PATIENCE } else { PATIENCE }).max()
     }
 
-    /// Takes in a version of a root, with those of its lists that are in the folder; returns all lists that it names.
+    /// Adds a version of top-level metadata and attaches any of its catalogues that are already on disk. Returns all
+    /// package indexes that it lists.
     pub(super) fn use_root(
         &self,
         folder: Option<&Folder>,
@@ -172,7 +179,7 @@ impl Generations {
             read: BTreeMap::new(),
             has_lost: false,
         };
-        // A list that another root names, too, is known already, if it is there at all.
+        // If other top-level metadata lists the same index, any catalogue for it is already open.
         let unknown: Vec<Arc<str>> = {
             let state = self.state();
             let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_read(name);
@@ -196,8 +203,8 @@ impl Generations {
         Ok(listed)
     }
 
-    /// Reads a root that is itself the list. Before the root is used: what is malformed is none. Says from where the list has to be
-    /// renamed to where.
+    /// Builds the catalogue for top-level metadata that is itself the package index. This runs before the metadata is
+    /// added, so that a malformed file is rejected. Returns the catalogue's temporary and final paths.
     fn read_own(&self, url: &Url, bytes: &[u8]) -> io::Result<Option<(PathBuf, PathBuf)>> {
         let place = root::place(url).ok_or(io::ErrorKind::InvalidInput)?;
         let own = root::read(place.kind, bytes)?.own;
@@ -208,7 +215,7 @@ impl Generations {
         Ok(Some((Catalogue::prepare(family, bytes, &path)?.0, path)))
     }
 
-    /// Lets go of lists of a root that can no longer be read.
+    /// Detaches and deletes the damaged catalogues that belong to the top-level metadata at `url`.
     fn drop_damaged(&self, url: &Url) {
         let damaged: Vec<Arc<str>> = {
             let state = self.state();
@@ -230,7 +237,7 @@ impl Generations {
         }
     }
 
-    /// Writes down which version of a root there is now, and deletes what nothing needs any more.
+    /// Saves the generations of the top-level metadata at `url` and deletes files that are no longer needed.
     fn record(&self, folder: &Folder, url: &Url) {
         let (changed, count) = {
             let mut state = self.change();
@@ -243,11 +250,12 @@ impl Generations {
 }
 
 impl Reading {
-    /// Reads what has landed; returns the lists that a root names, of which some may be here already. Blocks for as long as
-    /// that takes: seconds for a list of tens of thousands of packages.
+    /// Parses the metadata. For top-level metadata, returns the package indexes that it lists, some of which may
+    /// already be cached. This blocks, for several seconds if an index has tens of thousands of packages.
     ///
     /// # Errors
-    /// It is malformed: then it is passed on as it came, and nothing is known of what it names.
+    /// Fails if the metadata is malformed or cannot be saved. The file is still served unchanged, but provides no
+    /// checksums.
     pub fn read(self, content: impl Read, now: Timestamp) -> io::Result<Vec<Listed>> {
         match &self.what {
             What::Root(url, object) => self.read_root(url, object, content, now),
@@ -258,11 +266,11 @@ impl Reading {
     fn read_root(&self, url: &Url, object: &ContentId, content: impl Read, now: Timestamp) -> io::Result<Vec<Listed>> {
         let generations = &self.generations;
         let bytes = root::bytes_of(content)?;
-        // It takes seconds for one that is a list: other repositories do not wait for that.
+        // Parsing a package index takes seconds, so do it before taking the lock that other repositories need.
         let own = generations.read_own(url, &bytes);
         let _one_at_a_time = generations.writing.lock();
         generations.drop_damaged(url);
-        // An unreadable list promises nothing, and neither does any more the one that it replaces.
+        // If the new version cannot be parsed, also drop the previous versions, whose checksums are now outdated.
         let own = own.and_then(|own| own.map_or(Ok(()), |(new, path)| fs::rename(new, path)));
         let listed = own.and_then(|()| generations.use_root(generations.folder.as_ref(), url, *object, &bytes, now));
         let listed = listed.inspect_err(|_| {
@@ -282,7 +290,7 @@ impl Reading {
         Catalogue::write(family, content, &folder.list_path(name))?;
         let catalogue = folder.list(name)?;
         if !generations.change().attach(name, &catalogue) {
-            // No generation names it any more.
+            // The generations that listed this index were dropped while it was being parsed.
             folder.delete(&[super::folder::list_file(name)]);
         }
         generations.epoch.fetch_add(1, Ordering::Release);

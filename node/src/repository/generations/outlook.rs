@@ -1,4 +1,5 @@
-//! The outlook on all repositories, for prefetching: their lists, the news in them, and the gaps.
+//! Read-only views of the known repositories for the prefetcher: their package indexes, what has changed, and which
+//! indexes are missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,35 +14,36 @@ use crate::repository::Promise;
 use crate::repository::catalogue::Catalogue;
 use crate::repository::root::{self, Kind};
 
-/// A root and the lists of its current generation.
+/// A view of one top-level metadata file and the package indexes of its generations.
 #[derive(Debug, Clone)]
 pub struct Outlook {
     pub url: Url,
-    /// The folder of the packages: a URL that ends with a slash.
+    /// The base URL of the packages, with a trailing slash.
     pub base: String,
-    /// When a client asked for the root last.
+    /// When a client last requested the top-level metadata.
     pub asked_at: Timestamp,
-    /// The lists of the current generation that have been read.
+    /// The parsed package indexes of the current generation.
     pub lists: Vec<Arc<Catalogue>>,
-    /// Those of the oldest generation that is remembered; none if that is the current one.
+    /// The package indexes of the oldest earlier generation that has any parsed. Empty if there is no such generation.
     pub earlier: Vec<Arc<Catalogue>>,
-    /// Lists of the current generation that have not been read, while those in whose place they came had been.
+    /// Package indexes of the current generation that have not been parsed yet, although an earlier version of them
+    /// was.
     pub lacking: Vec<Listed>,
-    /// Files for installing machines, where the root is an installation tree's.
+    /// The installer images, if this metadata describes an installation tree.
     pub images: Vec<Listed>,
 }
 
-/// The repositories' knowledge of a file.
+/// The information that repository metadata has about one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Said {
-    /// The root of the generation that says it.
+    /// The URL of the top-level metadata that lists the file.
     pub root: Url,
     pub is_current: bool,
     pub promise: Option<Promise>,
 }
 
 impl Generations {
-    /// Returns the knowledge of the newest generation that names a URL.
+    /// Returns the information about `url` from the newest generation that lists it.
     pub fn said(&self, url: &Url) -> Option<Said> {
         self.find(url, |root_url, root, rest| {
             let mut naming = root.generations.iter().enumerate().filter(|(_, it)| it.names(root, rest));
@@ -50,7 +52,7 @@ impl Generations {
         })
     }
 
-    /// All roots that are known.
+    /// Returns a view of every known top-level metadata file.
     pub fn outlooks(&self) -> Vec<Outlook> {
         let state = self.state();
         let outlooks = state.roots().filter_map(|(base, url, root)| {
@@ -72,7 +74,7 @@ impl Generations {
         outlooks.collect()
     }
 
-    /// The lists of packages that the current generation of a root names, as long as none has been read.
+    /// Returns the package indexes of the current generation of `root`, but only if none of them has been parsed yet.
     pub fn unread(&self, root: &Url) -> Vec<Listed> {
         let state = self.state();
         let Some(root) = state.root(root) else { return Vec::new() };
@@ -80,20 +82,21 @@ impl Generations {
         current.map(|current| root.listed(current.listing.lists.iter())).unwrap_or_default()
     }
 
-    /// The version of a root that is current.
+    /// Returns the hash of the current version of the top-level metadata at `root`.
     pub fn current_root(&self, root: &Url) -> Option<ContentId> {
         Some(self.state().root(root)?.generations.first()?.object)
     }
 
-    /// A client has asked for this root.
+    /// Records that a client requested the top-level metadata at `root`.
     pub fn note_asked(&self, root: &Url, now: Timestamp) {
         if let Some(root) = self.state().root(root) {
             root.asked_at.store(now.0, Ordering::Relaxed);
         }
     }
 
-    /// Has this package gone from its repository, which has others for the same architecture? So have old versions. It may still be
-    /// named by a root below the same base for which nobody asks here; then nobody asks for it either.
+    /// Returns whether a package, typically an old version, has been removed from a repository that still has packages
+    /// for its architecture. Metadata that no client here uses may still list the package, but then no client requests
+    /// the package either.
     pub fn is_superseded(&self, url: &Url) -> bool {
         let Some(called) = called(url).filter(|_| !self.is_named(url)) else { return false };
         let arch = called.rsplit_once(':').map_or("", |(_, arch)| arch);
@@ -106,7 +109,7 @@ impl Generations {
 }
 
 impl Root {
-    /// Files of the current generation, by their paths.
+    /// Returns the URLs and expected checksums of `paths` in the current generation. Unlisted paths are skipped.
     fn listed<'p>(&self, paths: impl Iterator<Item = &'p String>) -> Vec<Listed> {
         let listed = |path: &String| {
             let promise = self.generations.first()?.listing.files.get(path)?.clone();

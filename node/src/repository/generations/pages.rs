@@ -1,5 +1,5 @@
-//! Digests from the pages of Python indexes, for files whose names have none. In memory only: a client that wants a file has just got
-//! such a page.
+//! Remembers digests from Python index pages for files whose URLs contain none. They are kept only in memory, because a
+//! client fetches the page shortly before it requests the file.
 
 use quick_cache::sync::Cache;
 
@@ -7,7 +7,7 @@ use super::Generations;
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::{Promise, classify};
 
-/// Files that are remembered, of many pages.
+/// Maximum number of file digests remembered across all pages.
 const FILES_MAX: usize = 32 * 1024;
 
 pub(super) struct Pages(Cache<KeyHash, Digest>);
@@ -25,14 +25,14 @@ impl std::fmt::Debug for Pages {
 }
 
 impl Generations {
-    /// A page names these files.
+    /// Records the digests that a Python index page lists for its files.
     pub fn learn_files(&self, files: Vec<(Url, Digest)>) {
         for (url, digest) in files.into_iter().filter(|(url, _)| classify(url).digest.is_none()) {
             self.pages.0.insert(url.key_hash(), digest);
         }
     }
 
-    /// A page's facts about a file.
+    /// Returns the expected checksum for `url` if a recently served Python index page listed it.
     pub fn on_page(&self, url: &Url) -> Option<Promise> {
         self.pages.0.get(&url.key_hash()).map(|digest| Promise { digest, size: None })
     }

@@ -1,4 +1,4 @@
-//! How URLs and the paths in lists fit together. Pure.
+//! Pure functions that convert between URLs and the paths in package indexes.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use crate::content::Url;
 use crate::family::package::ABOVE;
 
-/// All beginnings of a URL that end with a slash, the longest first, down to the root of its host.
+/// Returns every prefix of `url` that ends with a slash, from the longest down to the host's root directory.
 pub(super) fn prefixes(url: &Url) -> impl Iterator<Item = &str> {
     folders(url.as_str())
 }
@@ -22,28 +22,29 @@ fn folders(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// A path without percent escapes, as lists write it; `None` when it is not UTF-8 then.
+/// Percent-decodes a path to match the form used in package indexes. Returns `None` if the result is not UTF-8.
 pub(super) fn decoded(path: &str) -> Option<String> {
     percent_decode_str(path).decode_utf8().ok().map(Cow::into_owned)
 }
 
-/// The end of a URL that says this path, as the URL writes it.
+/// Returns the suffix of `url`, still percent-encoded, that decodes to `path`.
 pub(super) fn ending<'u>(url: &'u Url, path: &str) -> Option<&'u str> {
     let endings = prefixes(url).map(|prefix| &url.as_str()[prefix.len()..]);
     endings.into_iter().find(|ending| decoded(ending).as_deref() == Some(path))
 }
 
-/// The URL of what a list names by this path, from the base of its repository. Dots at the beginning lead above that.
+/// Joins a repository's base URL with a path from a package index, resolving any leading `../`.
 pub(super) fn located(mut base: &str, mut path: &str) -> String {
     while let Some(rest) = path.strip_prefix(ABOVE) {
-        // As for clients there is nothing above the root of a host.
+        // Package managers also ignore a `../` that would go above the host's root directory.
         base = folders(base).nth(1).unwrap_or(base);
         path = rest;
     }
     format!("{base}{path}")
 }
 
-/// The URL at which clients ask for what a list names by this path: characters that RFC 3986 section 3.3 does not permit are escaped.
+/// Returns the URL that clients request for a path from a package index. Characters that RFC 3986 section 3.3 does not
+/// permit are percent-encoded.
 pub fn asked_at(base: &str, path: &str) -> Option<Url> {
     let path = path.bytes().fold(String::with_capacity(path.len()), |mut out, byte| {
         match byte {

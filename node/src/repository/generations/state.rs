@@ -1,7 +1,7 @@
-//! All that is known of repositories, in memory: roots by the base URL of their packages, and which of them name a list. Pure: it notes which
-//! files are no longer needed, and somebody else deletes them.
+//! The in-memory state of all repositories: top-level metadata by base URL, and the package indexes that it lists. This
+//! module does no I/O. It records which files are no longer needed, and the caller deletes them.
 //!
-//! The cost of adding a root depends on the files that it names, not on the number of others.
+//! The cost of adding top-level metadata depends on how many files it lists, not on the number of repositories.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,78 +18,81 @@ use crate::repository::Promise;
 use crate::repository::catalogue::Catalogue;
 use crate::repository::root::{Place, place};
 
-/// Repositories that are remembered. A list of packages is an open file; most systems permit some tens of thousands.
+/// Maximum number of repositories tracked. Each catalogue holds a file open, and most systems allow a few tens of
+/// thousands of open files.
 pub const ROOTS_MAX: usize = 4096;
 
-/// How many of the least recently used go when there are more, so that room has not to be made for each new one.
+/// How many of the least recently used repositories are evicted at once, so that not every addition causes an eviction.
 const ROOTS_AT_ONCE: usize = ROOTS_MAX / 16;
 
-/// Generations of one root that are remembered.
+/// Maximum number of generations retained for each top-level metadata URL.
 const GENERATIONS_MAX: usize = 3;
 
-/// Mirrors that are known by their lists alone.
+/// Maximum number of mirrors recognised only by their package indexes.
 const MIRRORS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// By the base of their packages, then by their own URLs.
+    /// Top-level metadata, keyed by the base URL of its packages and then by its own URL.
     bases: BTreeMap<String, BTreeMap<Url, Root>>,
-    /// How many roots there are.
+    /// The total number of top-level metadata URLs in `bases`.
     count: usize,
-    /// All lists that a generation names, by their names.
+    /// Every package index that some generation lists, keyed by `list_name`.
     lists: HashMap<Arc<str>, List>,
-    /// How many generations have the same root, and its length in bytes.
+    /// For each version of top-level metadata, the number of generations that use it and its size in bytes.
     objects: HashMap<ContentId, (usize, u64)>,
-    /// Mirrors whose own root nobody has asked for, with the base of the repository that has the same list.
+    /// Maps each mirror whose top-level metadata was never requested to the base URL of the repository with the same
+    /// package index.
     mirrors: BTreeMap<String, String>,
-    /// Folders in which lists name packages that lie above their base: by the base, or the place of its mirror, the path from there.
+    /// Package directories that are reached from a base URL through `../`. Maps the directory's URL, and then the base
+    /// or mirror URL, to the relative path between them.
     above: BTreeMap<String, BTreeMap<String, String>>,
-    /// The size of all lists on disk.
+    /// The total size of the catalogues and saved top-level metadata on disk, in bytes.
     bytes: u64,
-    /// Roots that could not be read: nobody tries again.
+    /// Hashes of top-level metadata that failed to parse, so that it is not retried.
     unreadable: BTreeSet<ContentId>,
-    /// Names of files that nothing needs any more.
+    /// The names of files that the caller should delete.
     pub(super) unneeded: Vec<String>,
-    /// Roots have gone since all were written down.
+    /// Whether top-level metadata has been removed since all records were last saved.
     pub(super) has_forgotten: bool,
 }
 
-/// A list of packages that a generation names.
+/// A package index that at least one generation lists.
 #[derive(Debug, Default)]
 struct List {
-    /// If it has been read.
+    /// `None` until the package index has been parsed.
     catalogue: Option<Arc<Catalogue>>,
-    /// The roots that name it, each as often as it has generations that do.
+    /// The URLs of the top-level metadata that lists this index, with one entry per generation.
     named_by: Vec<Url>,
 }
 
 #[derive(Debug)]
 pub(super) struct Root {
-    /// The folder of the files that it names: a URL that ends with a slash.
+    /// The URL of the directory that contains the listed files, with a trailing slash.
     pub(super) folder: String,
-    /// The same as a path below the base, without escapes: empty, or with a slash at its end.
+    /// `folder` as a percent-decoded path relative to the base URL. It is empty or ends with a slash.
     below: String,
-    /// The newest first; never empty.
+    /// The retained generations, newest first. Never empty.
     pub(super) generations: Vec<Generation>,
-    /// When a client asked for it last, in milliseconds since 1970.
+    /// When a client last requested this metadata, in milliseconds since the Unix epoch.
     pub(super) asked_at: AtomicU64,
 }
 
-/// A version of a root.
+/// One version of a top-level metadata file, with its package indexes.
 #[derive(Debug)]
 pub(super) struct Generation {
     pub(super) object: ContentId,
-    /// The family whose packages it lists, if it does.
+    /// The package family, or `None` if the metadata does not list packages.
     pub(super) family: Option<Family>,
     pub(super) since: Timestamp,
-    /// Length of the root.
+    /// The size of the top-level metadata file in bytes.
     pub(super) bytes: u64,
     pub(super) listing: Listing,
-    /// The names of the lists that it names, of which a distribution may have a thousand.
+    /// The names of all package indexes in this generation. A distribution can have a thousand.
     pub(super) lists: BTreeSet<Arc<str>>,
-    /// Those that have been read: what a request looks into.
+    /// The package indexes that have been parsed. Lookups search only these.
     pub(super) read: BTreeMap<Arc<str>, Arc<Catalogue>>,
-    /// Some that had been read are lost.
+    /// Whether a catalogue of this generation existed on disk but could not be opened.
     pub(super) has_lost: bool,
 }
 
@@ -106,13 +109,14 @@ impl State {
         self.bytes
     }
 
-    /// The repositories that a URL may belong to, the longest base first, with what of the URL is that base.
+    /// Returns the repositories that may contain `url`, longest base URL first, each with the matching prefix of `url`.
     pub(super) fn bases_of<'s>(&'s self, url: &'s Url) -> impl Iterator<Item = (&'s str, &'s BTreeMap<Url, Root>)> {
         prefixes(url).filter_map(|prefix| Some((prefix, self.bases.get(self.base_at(prefix))?)))
     }
 
-    /// The same of repositories whose packages lie above their base: each with what of the URL is the folder that they are in, and the path
-    /// that leads there from the base.
+    /// Returns the repositories that may refer to `url` through a path starting with `../`. Each item has the prefix of
+    /// `url` that is the package directory, the relative path from the base URL to that directory, and the repository's
+    /// top-level metadata.
     pub(super) fn bases_below<'s>(
         &'s self,
         url: &'s Url,
@@ -123,7 +127,7 @@ impl State {
         })
     }
 
-    /// The base of the repository that has a mirror here; any other place is itself.
+    /// Returns the repository's base URL if `place` is a known mirror, and otherwise `place` itself.
     pub(super) fn base_at<'s>(&'s self, place: &'s str) -> &'s str {
         match self.mirrors.get(place) {
             Some(base) if !self.bases.contains_key(place) => base,
@@ -131,7 +135,7 @@ impl State {
         }
     }
 
-    /// All roots, each with the base of its packages and its URL.
+    /// Iterates over all top-level metadata, yielding the base URL of its packages, its own URL and its state.
     pub(super) fn roots(&self) -> impl Iterator<Item = (&str, &Url, &Root)> {
         self.bases.iter().flat_map(|(base, roots)| roots.iter().map(|(url, root)| (base.as_str(), url, root)))
     }
@@ -144,7 +148,8 @@ impl State {
         self.bases.get_mut(&place(url)?.base)?.get_mut(url)
     }
 
-    /// A new version of a root, or one that has become the newest again.
+    /// Makes `generation` the current generation of `url`. If the same version is already retained, it moves to the
+    /// front.
     pub(super) fn add(&mut self, url: &Url, at: Place, mut generation: Generation) {
         for name in &generation.lists {
             let list = self.lists.entry(name.clone()).or_default();
@@ -181,7 +186,7 @@ impl State {
         }
     }
 
-    /// A root promises nothing any more.
+    /// Removes the top-level metadata at `url` with all its generations.
     pub(super) fn remove(&mut self, url: &Url) {
         let Some(base) = place(url).map(|place| place.base) else { return };
         let Some(root) = self.bases.get_mut(&base).and_then(|roots| roots.remove(url)) else { return };
@@ -199,7 +204,7 @@ impl State {
         root.generations.iter().for_each(|generation| self.release(url, generation));
     }
 
-    /// A generation is gone, and with it what no other names.
+    /// Releases a dropped generation's files. Those that no other generation uses are marked for deletion.
     fn release(&mut self, url: &Url, generation: &Generation) {
         for name in &generation.lists {
             let Some(list) = self.lists.get_mut(name) else { continue };
@@ -232,18 +237,19 @@ impl State {
         all.iter().take(ROOTS_AT_ONCE).for_each(|(_, url)| self.remove(url));
     }
 
-    /// Does a generation name a list that is called so?
+    /// Returns whether any generation lists the package index named `list`.
     pub(super) fn names(&self, list: &str) -> bool {
         self.lists.contains_key(list)
     }
 
-    /// Has this list been read, and can it still be?
+    /// Returns whether the package index has been parsed and its catalogue is still readable.
     pub(super) fn has_read(&self, list: &str) -> bool {
         let catalogue = self.lists.get(list).and_then(|list| list.catalogue.as_ref());
         catalogue.is_some_and(|catalogue| !catalogue.is_damaged())
     }
 
-    /// A list has been read: all generations that name it know its packages. `false` if none does any more.
+    /// Attaches a catalogue to every generation that lists its package index. Returns `false` if none lists it any
+    /// more.
     pub(super) fn attach(&mut self, name: &Arc<str>, catalogue: &Arc<Catalogue>) -> bool {
         let Some(list) = self.lists.get_mut(name) else { return false };
         let before = list.catalogue.replace(catalogue.clone());
@@ -266,7 +272,8 @@ impl State {
         true
     }
 
-    /// Notes where the packages of a repository lie that are above its base, seen from that or from a mirror of it.
+    /// Records the package directories that the repository at `base` reaches through `../`, as seen from `place`, which
+    /// is `base` or one of its mirrors.
     fn note_above(&mut self, place: &str, base: &str) {
         let roots = self.bases.get(base).into_iter().flat_map(BTreeMap::values);
         let lists = roots.filter_map(|root| root.generations.first()).flat_map(|current| current.read.values());
@@ -275,7 +282,7 @@ impl State {
         }
     }
 
-    /// A list can no longer be read, or need not be.
+    /// Removes a damaged or unused catalogue and marks its file for deletion.
     pub(super) fn detach(&mut self, name: &str) {
         if let Some(catalogue) = self.lists.get_mut(name).and_then(|list| list.catalogue.take()) {
             self.bytes -= catalogue.bytes();
@@ -283,7 +290,7 @@ impl State {
         }
     }
 
-    /// The bases at which the current generation names this list, and the mirrors of these.
+    /// Returns the base URLs of the repositories whose current generation has this package index, and of their mirrors.
     pub(super) fn bases_with(&self, list: &str) -> BTreeSet<&str> {
         let is_current = |root: &Root| root.generations.first().is_some_and(|current| current.lists.contains(list));
         let named_by = self.lists.get(list).map(|list| &*list.named_by).unwrap_or_default();
@@ -297,8 +304,8 @@ impl State {
         found
     }
 
-    /// The repository that names the list which has come from this URL, if its path there is the same: what the packages lie below there and
-    /// here.
+    /// Detects a new mirror from a package index downloaded from `url`. A known repository must list the same digest
+    /// under the same relative path. Returns the base URLs of the mirror and of that repository.
     pub(super) fn mirrored(&self, url: &Url, digest: &Digest) -> Option<(String, String)> {
         let list = self.lists.get(&*list_name(digest))?;
         list.named_by.iter().find_map(|root_url| {
@@ -314,10 +321,10 @@ impl State {
         })
     }
 
-    /// There is one more mirror of the repository that has this base.
+    /// Records `mirror` as a mirror of the repository at `base`.
     pub(super) fn add_mirror(&mut self, mirror: String, base: String) {
         if self.mirrors.len() >= MIRRORS_MAX {
-            // They are found again by the next list that comes from them.
+            // Clearing is safe: each mirror is detected again when the next package index is downloaded from it.
             self.mirrors.clear();
         }
         if self.bases.contains_key(&base) {
@@ -341,7 +348,7 @@ impl State {
         self.unreadable.contains(root)
     }
 
-    /// Returns the record of a root.
+    /// Returns the record to save for the top-level metadata at `url`.
     pub(super) fn record(&self, url: &Url) -> Option<Record> {
         Some(self.root(url)?.record(url))
     }
@@ -350,7 +357,7 @@ impl State {
         self.roots().map(|(_, url, root)| root.record(url)).collect()
     }
 
-    /// Names of all files that are needed.
+    /// Returns the names of all files on disk that are still in use.
     pub(super) fn files(&self) -> BTreeSet<String> {
         let lists = self.lists.iter().filter(|(_, list)| list.catalogue.is_some()).map(|(name, _)| list_file(name));
         self.objects.keys().map(root_file).chain(lists).collect()
@@ -366,14 +373,15 @@ impl Root {
         }
     }
 
-    /// The generation that has this root, if it is still remembered.
+    /// Returns the generation whose top-level metadata has the hash `object`, if it is still retained.
     pub(super) fn generation(&self, object: Option<ContentId>) -> Option<&Generation> {
         let object = object?;
         self.generations.iter().find(|generation| generation.object == object)
     }
 
-    /// A path as its lists may write it instead of `rest`: with `deb URL binary/` a flat repository calls `a.deb` in that folder
-    /// `binary/a.deb`. Of a path above a configured repository nobody knows how far above that is.
+    /// Returns other spellings of the path `rest` that a package index may use. With `deb URL binary/`, a flat
+    /// repository lists the file `a.deb` in that directory as `binary/a.deb`. For a path above a configured repository,
+    /// the number of `../` components is unknown, so several are tried.
     pub(super) fn paths_from_above<'r>(&'r self, rest: &'r str) -> impl Iterator<Item = String> + 'r {
         const ABOVE_MAX: usize = 3;
         let family = self.generations.first().and_then(|current| current.family?.metadata());
@@ -388,18 +396,18 @@ impl Root {
 }
 
 impl Generation {
-    /// The list that the root is itself.
+    /// Returns the name of the package index if the top-level metadata is itself that index.
     fn own(&self) -> Option<String> {
         self.listing.own.as_ref().map(list_name)
     }
 
-    /// Is all there that has been learnt of it?
+    /// Returns whether everything that was parsed for this generation is still available and undamaged.
     pub(super) fn is_whole(&self) -> bool {
         let is_lost = self.has_lost || self.read.values().any(|list| list.is_damaged());
         !is_lost && self.own().is_none_or(|own| self.read.contains_key(&*own))
     }
 
-    /// Returns the name and family of the list with this digest.
+    /// Returns the name and family of the package index with this digest.
     pub(super) fn list_of(&self, digest: &Digest) -> Option<(Arc<str>, Family)> {
         let name = list_name(self.listing.same.get(digest).unwrap_or(digest));
         self.lists.get(&*name).cloned().zip(self.family)
@@ -409,7 +417,8 @@ impl Generation {
         Some(self.promises(root, rest)).filter(|promises| agree(promises))?.into_iter().next()
     }
 
-    /// Returns the promises about the file at this path below its base: the root's, or else those of each of its lists.
+    /// Returns the expected checksums for the path `rest` under the base URL: the one in the top-level metadata if
+    /// there is one, and otherwise one from each package index that lists the path.
     pub(super) fn promises(&self, root: &Root, rest: &str) -> Vec<Promise> {
         match rest.strip_prefix(&*root.below).and_then(|file| self.listing.files.get(file)) {
             Some(promise) => vec![promise.clone()],
@@ -417,23 +426,23 @@ impl Generation {
         }
     }
 
-    /// Of a package without a digest it promises nothing.
+    /// Returns whether this generation lists `rest`. Unlike `promises`, this also covers packages that have no digest.
     pub(super) fn names(&self, root: &Root, rest: &str) -> bool {
         !self.promises(root, rest).is_empty() || self.package(rest).is_some()
     }
 
-    /// The package at a path below the base, and the name of the list that says so.
+    /// Returns the package at the path `rest` under the base URL, with the name of the index that lists it.
     pub(super) fn package(&self, rest: &str) -> Option<(&str, Package)> {
         self.packages(rest).next()
     }
 
-    /// The same of all lists that name it.
+    /// Returns the package at the path `rest` from every parsed index that lists it, with the name of that index.
     fn packages(&self, rest: &str) -> impl Iterator<Item = (&str, Package)> {
         self.read.iter().filter_map(move |(name, catalogue)| Some((&**name, catalogue.by_path(rest)?)))
     }
 }
 
-/// Returns the name of a list with this digest.
+/// Returns the internal name of a package index, which has the form `ALGORITHM-DIGEST`.
 pub(super) fn list_name(digest: &Digest) -> String {
     format!("{}-{}", digest.algorithm().name(), digest.hex())
 }

@@ -32,7 +32,7 @@ fn release(day: u8, packages: &str) -> String {
     )
 }
 
-/// Both arrive and are read.
+/// Simulates the download and parsing of a `Release` file and its `Packages` index.
 fn arrive(generations: &Arc<Generations>, root: &str, release: &str, packages: &str) {
     let object = *blake3::hash(release.as_bytes()).as_bytes();
     let reading = generations.arrived(&url(root), object, None).unwrap();
@@ -65,7 +65,7 @@ fn the_current_generation_promises_and_earlier_ones_are_remembered() {
     let list = "http://a.example.org/d/dists/s/main/binary-amd64/Packages";
     assert_eq!(promise(&generations, list), Some(first.len() as u64));
 
-    // The new root has come, its list has not: of packages it says nothing yet.
+    // The new `InRelease` has arrived but its package index has not, so packages have no expected checksum yet.
     let (epoch, next) = (generations.epoch(), release(2, &second));
     let object = *blake3::hash(next.as_bytes()).as_bytes();
     let reading = generations.arrived(&url(ROOT), object, None).unwrap();
@@ -90,7 +90,7 @@ fn the_current_generation_promises_and_earlier_ones_are_remembered() {
     assert!(generations.is_named(&url(old)) && !generations.is_named(&url("http://a.example.org/d/pool/x.deb")));
     assert!(generations.varies(&url(at)) && !generations.varies(&url(old)));
 
-    // After a restart all is as it was.
+    // The state survives a restart.
     let on_disk: u64 = fs::read_dir(dir.path()).unwrap().flatten().map(|file| file.metadata().unwrap().len()).sum();
     let index: u64 = ["roots", "roots.log"].iter().map(|name| fs::metadata(dir.path().join(name)).unwrap().len()).sum();
     assert_eq!(generations.bytes() + index, on_disk);
@@ -135,7 +135,7 @@ fn what_a_disk_has_lost_is_learnt_again_from_the_store() {
         assert_eq!(promise(&generations, at), Some(7), "{damaged}");
         assert!(generations.relearn(&root, object).is_none(), "it is whole again");
     }
-    // While it is in use, and what the store has lost, too, is asked for once.
+    // The catalogue is damaged while in use, and the index is not supplied again. Only one rebuild is attempted.
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     fs::File::options().write(true).open(&files(".list")[0]).unwrap().set_len(0).unwrap();
     assert_eq!(promise(&generations, at), None);
@@ -233,7 +233,7 @@ fn a_database_that_is_being_read_holds_up_no_other_repository() {
     let index = archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
     let root = url("http://a.example.org/v3/main/APKINDEX.tar.gz");
     let reading = generations.arrived(&root, *blake3::hash(&index).as_bytes(), None).unwrap();
-    // Somebody takes in another root. What takes long is done meanwhile, so it is not done under the lock that both need.
+    // Hold the lock as if another repository were being added. The slow parsing must proceed without that lock.
     let other = generations.writing.lock();
     std::thread::scope(|scope| {
         let read = scope.spawn(|| reading.read(&index[..], Timestamp(1)));
@@ -294,7 +294,7 @@ fn a_mirror_is_known_by_its_list_alone() {
     arrive(&generations, ROOT, &release(1, &list), &list);
     let (digest, at) = (sha256(list.as_bytes()), "http://b.example.org/x/pool/a_1.deb");
     let arrived = |from: &str| generations.arrived(&url(from), [0; 32], Some(&digest)).is_some();
-    // Elsewhere than where the root names it, it says nothing of what lies around it.
+    // An index at a different path than the one in `InRelease` does not identify a mirror.
     assert!(!arrived("http://b.example.org/x/Packages") && promise(&generations, at).is_none());
     assert!(!arrived("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "it has been read");
     assert_eq!((promise(&generations, at), generations.root_of(&url(at))), (Some(7), Some(url(ROOT))));
@@ -315,7 +315,7 @@ fn of_too_many_repositories_the_least_used_go_and_their_files_with_them() {
         let bytes = text(n);
         let object = *blake3::hash(bytes.as_bytes()).as_bytes();
         generations.arrived(&at(n), object, None).unwrap().read(bytes.as_bytes(), Timestamp(n as u64)).unwrap();
-        // The first one is in use.
+        // Keep the first repository in use so that it is not evicted.
         generations.note_asked(&at(0), Timestamp(n as u64));
     }
     let known = |generations: &Generations| [0, 1, ROOTS_MAX / 2, ROOTS_MAX].map(|n| generations.knows(&at(n)));

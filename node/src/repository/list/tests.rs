@@ -1,4 +1,4 @@
-//! Reading ends for any input, with packages that make sense or with an error.
+//! Checks that parsing terminates on any input and returns either valid packages or an error.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ use crate::family::tar::tests::archive;
 
 const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
-/// The forms of lists.
+/// The supported package index formats.
 #[derive(Debug, Clone, Copy)]
 enum Form {
     Primary,
@@ -36,7 +36,7 @@ fn listed(form: Form, bytes: &[u8]) -> io::Result<Vec<Package>> {
     Ok(packages)
 }
 
-/// Returns a list as real ones are, with all difficulties.
+/// Returns a realistic package index that includes the awkward cases of its format.
 fn right(form: Form) -> Vec<u8> {
     let text = match form {
         Form::Primary => {
@@ -79,7 +79,7 @@ more</description><packager/><url>http://example.org/?a&amp;b</url><time file="1
     text.into_bytes()
 }
 
-/// Checks the guarantees about read packages.
+/// Checks that parsed packages have fields of bounded length and safe relative paths.
 fn check(packages: &[Package]) -> Result<(), TestCaseError> {
     for package in packages {
         let Package { path, name, version, arch, .. } = package;
@@ -99,7 +99,7 @@ fn real_shapes_are_read() {
     assert_eq!(names(Form::Apkindex), ["a-1.0_rc1-r0.apk", "b-1.apk"]);
 }
 
-/// A change of a list.
+/// A way to corrupt a package index.
 #[derive(Debug, Clone)]
 enum Damage {
     Cut(prop::sample::Index),

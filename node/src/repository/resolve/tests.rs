@@ -8,7 +8,7 @@ fn words(family: Family) -> &'static dyn Metadata {
     family.metadata().unwrap()
 }
 
-/// A list in short: `NAME VERSION ARCH`, what it provides, what it needs.
+/// A compact package index. Each row has `NAME VERSION ARCH`, the provided names and the dependencies.
 struct Short<'l>(&'static dyn Metadata, &'l [(&'l str, &'l str, &'l str)]);
 
 impl Packages for Short<'_> {
@@ -25,7 +25,7 @@ impl Packages for Short<'_> {
 }
 
 impl Short<'_> {
-    /// The packages, then, after a bar, what is missing.
+    /// Resolves `wanted` and formats the selected packages, followed by a dash and any missing dependencies.
     fn resolved(&self, wanted: &[&str]) -> String {
         let resolution = resolve(self, self.0, None, wanted);
         assert!(!resolution.is_cut);
@@ -189,7 +189,8 @@ fn patterns() {
     assert!(!fits(&"*a".repeat(200), &"a".repeat(199)));
 }
 
-/// Each needs the same thing in a version of its own, which all of the others seem to provide.
+/// A worst-case index: each package requires `x` with a different version bound, and every package provides `x` in a
+/// version that does not satisfy it.
 struct Hostile(Vec<String>);
 
 impl Packages for Hostile {
@@ -217,7 +218,7 @@ fn what_a_list_may_cost_is_bounded() {
     assert_eq!((few.packages.len(), few.missing.len(), few.is_cut), (500, 500, false));
 }
 
-/// `NAME`, `NAME=VERSION` or `NAME>=VERSION` as the family writes it, with what separates it from the next.
+/// Converts `NAME`, `NAME=VERSION` or `NAME>=VERSION` to the family's syntax and appends the family's separator.
 fn written(family: Family, word: &str) -> String {
     let at = word.find(['=', '>']).unwrap_or(word.len());
     let (name, bound) = word.split_at(at);
@@ -233,7 +234,7 @@ fn written(family: Family, word: &str) -> String {
 }
 
 proptest! {
-    /// For any lists, each need of a chosen package is met by a chosen one, or it is missing.
+    /// For any index, each dependency of a selected package is satisfied by a selected package or reported as missing.
     #[test]
     fn needs_are_met_or_missing(
         family in prop_oneof![Just(Family::Rpm), Just(Family::Deb), Just(Family::Arch), Just(Family::Alpine)],
