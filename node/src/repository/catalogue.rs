@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn every_package_is_found_by_its_path() {
+    fn written_catalogue_finds_every_package_by_path() {
         let dir = tempfile::tempdir().unwrap();
         for count in [0, 1, 2, 1000] {
             let path = dir.path().join("list");
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn what_packages_need_is_found_in_several() {
+    fn dependencies_resolve_across_catalogues() {
         let dir = tempfile::tempdir().unwrap();
         let list = |name: &str, text: &str| {
             let path = dir.path().join(name);
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_any_more_is_not_touched() {
+    fn truncation_while_open_marks_catalogue_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
         Catalogue::write(Family::Deb, packages(1000).as_bytes(), &path).unwrap();
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_torn_is_not_opened() {
+    fn corrupt_catalogue_fails_to_open() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
         Catalogue::write(Family::Deb, packages(20).as_bytes(), &path).unwrap();

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_a_client_names_speaks_for_nobody_else() {
+    fn client_mirror_list_does_not_affect_direct_mirror_urls() {
         let repos = Configured::default();
         let (lab, mirror) = (url("https://lists.example.org/metalink?repo=lab"), url("http://one.example.org/lab"));
         let repo = repos.follow(&lab, Timestamp(1)).unwrap();
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn of_too_many_lists_the_least_used_goes() {
+    fn too_many_mirror_lists_evict_the_least_recently_used() {
         let repos = Configured::default();
         let at = |n: usize| url(&format!("https://lists.example.org/{n}"));
         let follow = |n: usize| repos.follow(&at(n), Timestamp(n as u64)).unwrap();

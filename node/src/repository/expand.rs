@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn all_forms_are_known_by_their_first_bytes() {
+    fn compression_is_detected_from_magic_bytes() {
         let text = text();
         let zstd = zstd::encode_all(&text[..], 3).unwrap();
         for packed in [text.clone(), gzip(&text), bzip2(&text), xz(&text), zstd] {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_is_an_error() {
+    fn truncated_input_is_an_error() {
         let text = text();
         for packed in [gzip(&text), bzip2(&text), xz(&text), zstd::encode_all(&text[..], 3).unwrap()] {
             assert!(expanded(&packed[..packed.len() / 2], 1 << 30).is_err());

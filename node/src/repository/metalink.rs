@@ -254,7 +254,7 @@ mod tests {
 </metalink>"#;
 
     #[test]
-    fn a_distributions_metalink() {
+    fn fedora_metalink_yields_http_mirrors_by_preference() {
         let list = read(FEDORA.as_bytes()).unwrap();
         let bases: Vec<_> = list.mirrors.iter().map(ToString::to_string).collect();
         let expected =
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_and_orders() {
+    fn mirrors_are_sorted_by_rank_and_limited() {
         let url = |attributes: &str, url: &str| format!("<url {attributes}>{url}/repodata/repomd.xml</url>");
         let all = [
             url("", "http://unranked.example.org/x"),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_url_a_line() {
+    fn plain_mirror_list_yields_usable_base_urls() {
         let text = "\u{feff}# repo = baseos-10 arch = x86_64\r\nhttps://one.example.org/10/BaseOS/x86_64/os/\r\n\n\
                     http://two.example.org/os\nhttp://two.example.org/os/\nrsync://two.example.org/os\n\
                     http://three.example.org/$basearch/os\n";
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_no_use() {
+    fn document_without_usable_mirror_is_rejected() {
         for (urls, why) in [
             ("", "it names no mirror"),
             ("<url>http://example.org/other.iso</url>", "it names no mirror"),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_permitted_versions_of_the_root() {
+    fn metalink_yields_current_and_older_repomd_versions() {
         let sha = |digit: char| digit.to_string().repeat(64);
         let document = format!(
             r#"<metalink xmlns:mm0="http://example.org/"><files>

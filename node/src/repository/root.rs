@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn some_roots_are_read_in_place_of_others() {
+    fn missing_inrelease_or_signature_falls_back_to_release() {
         let of = |name: &str| read_without(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
         let release = Url::parse("http://example.org/d/dists/s/Release").unwrap();
         assert_eq!((of("InRelease"), of("Release.gpg")), (Some(release.clone()), Some(release)));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repomd() {
+    fn repomd_yields_files_with_digests_and_safe_paths() {
         let text = format!(
             r#"<?xml version="1.0"?><repomd xmlns="http://linux.duke.edu/metadata/repo"><revision>1</revision>
             <data type="primary"><checksum type="sha256">{SHA}</checksum><open-checksum type="sha256">00</open-checksum>
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn counterparts() {
+    fn file_is_matched_to_its_successor_in_next_generation() {
         let data = |kind: &str, path: &str| {
             format!(
                 r#"<data type="{kind}"><checksum type="sha256">{SHA}</checksum><location href="{path}"/><size>5</size></data>"#
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_signed_or_not() {
+    fn signed_and_unsigned_release_parse_identically() {
         let text = format!(
             "Origin: Debian\nSuite: stable\nDate: Sat, 09 Nov 2024 10:11:12 UTC\nAcquire-By-Hash: yes\nMD5Sum:\n {md5} 1 main/x\n\
              SHA256:\n {SHA} 12 main/binary-amd64/Packages\n {SHA}  13  main/binary-amd64/Packages.xz\n {SHA} 3 main/source/Sources.gz\n\
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_names_itself_and_its_lists_by_several_digests() {
+    fn release_ignores_self_reference_and_links_alternative_digests() {
         let (md5, sha512) = ("0".repeat(32), "b".repeat(128));
         let text = format!(
             "MD5Sum:\n {md5} 0 Release\n {md5} 5 Packages.bz2\nSHA256:\n {SHA} 0 ./Release\n {SHA} 5 ./Packages.bz2\n\
@@ -308,7 +308,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn any_root_is_survived(text in pieces(), bytes in any::<Vec<u8>>()) {
+        fn arbitrary_metadata_yields_safe_paths_or_error(text in pieces(), bytes in any::<Vec<u8>>()) {
             for kind in Family::ALL.iter().map(|family| Kind::Packages(*family)).chain([Kind::Tree, Kind::Digests]) {
                 for bytes in [text.as_bytes(), &bytes] {
                     let Ok(listing) = read(kind, bytes) else { continue };

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn where_signatures_stand() {
+    fn signature_location_follows_from_metadata_url() {
         assert_eq!(Signature::of(&url("dists/s/InRelease")), Some(Signature::Within));
         for (root, beside) in [
             ("dists/s/Release", "dists/s/Release.gpg"),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn one_signed_text_and_nothing_else() {
+    fn signed_message_with_extra_content_is_rejected() {
         let signed = "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\na \t\n- -b\n\n-----BEGIN PGP SIGNATURE-----\n\nx\n-----END PGP SIGNATURE-----\n";
         let (text, signature) = signed_text(signed.as_bytes()).unwrap();
         assert_eq!(text, b"a\r\n-b\r\n");
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn armour_is_taken_off() {
+    fn armoured_keyring_is_decoded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         let block = "-----BEGIN PGP PUBLIC KEY BLOCK-----\nComment: x\n\naGVs\nbG8=\n=AbCd\n-----END PGP PUBLIC KEY BLOCK-----\n";

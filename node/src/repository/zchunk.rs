@@ -233,7 +233,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn pieces_follow_each_other() {
+    fn chunks_are_decompressed_in_order() {
         let long = b"some words of a dictionary ".repeat(1000);
         let pieces: [&[u8]; 4] = [b"", b"one", b"", &long];
         for (flags, is_compressed) in [(0, true), (0, false), (OPTIONAL_ELEMENTS | EXPANDED_SUMS, true)] {
@@ -252,7 +252,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_zchunk_itself_wrote() {
+    fn file_from_createrepo_is_decompressed() {
         // This is the package index of an empty repository, written by createrepo_c 0.20 with zchunk 1.2.
         const LIST: &str = "005a434b3181dd1e09ebe67604c2e01efe83ca46cf562d4e4c966f7562151df00ad1f41f98c39094b39e556314b90e75dd1c4752f60359dbe6d4e965\
          bb1de015b5be7d0ca131438082b98383000000000000000000000000000000008080126a4a3cf8b4c8be8d75b1b4172c1aa1f51c81ceea48d68e91e1\

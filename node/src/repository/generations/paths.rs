@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_in_a_list_has_one_url() {
+    fn index_path_is_escaped_and_resolved_against_base() {
         let base = "http://example.org/core/x86_64/";
         for (path, url) in [
             ("a 1+b.rpm", "http://example.org/core/x86_64/a%201+b.rpm"),

@@ -52,7 +52,7 @@ fn promise(generations: &Generations, at: &str) -> Option<u64> {
 const ROOT: &str = "http://a.example.org/d/dists/s/InRelease";
 
 #[test]
-fn the_current_generation_promises_and_earlier_ones_are_remembered() {
+fn new_generation_provides_checksums_and_older_ones_are_retained() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let (first, second) = (packages(&[("a+b", 1), ("old", 2)]), packages(&[("a+b", 3)]));
@@ -102,7 +102,7 @@ fn the_current_generation_promises_and_earlier_ones_are_remembered() {
 }
 
 #[test]
-fn what_a_disk_has_lost_is_learnt_again_from_the_store() {
+fn corrupt_state_is_rebuilt_from_cached_metadata() {
     let dir = tempfile::tempdir().unwrap();
     let list = packages(&[("a", 7)]);
     let text = release(1, &list);
@@ -147,7 +147,7 @@ fn what_a_disk_has_lost_is_learnt_again_from_the_store() {
 }
 
 #[test]
-fn roots_that_are_lists_themselves() {
+fn arch_and_alpine_metadata_is_parsed_as_package_index() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let desc = |size: u32| {
@@ -177,7 +177,7 @@ fn roots_that_are_lists_themselves() {
 }
 
 #[test]
-fn mirrors_with_the_same_list_have_the_same_packages() {
+fn mirrors_with_the_same_index_are_alternative_sources() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let (same, other) = (packages(&[("p+p", 1)]), packages(&[("p+p", 2)]));
@@ -193,7 +193,7 @@ fn mirrors_with_the_same_list_have_the_same_packages() {
 }
 
 #[test]
-fn what_is_malformed_promises_nothing() {
+fn malformed_metadata_provides_no_checksums() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let reading = generations.arrived(&url(ROOT), [1; 32], None).unwrap();
@@ -210,7 +210,7 @@ fn what_is_malformed_promises_nothing() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_what_nothing_names() {
+async fn top_level_metadata_requests_do_not_wait_for_parsing() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let list = packages(&[("a", 1)]);
@@ -227,7 +227,7 @@ async fn nobody_waits_for_what_nothing_names() {
 }
 
 #[test]
-fn a_database_that_is_being_read_holds_up_no_other_repository() {
+fn parsing_an_index_does_not_block_other_repositories() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let index = archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
@@ -249,7 +249,7 @@ fn a_database_that_is_being_read_holds_up_no_other_repository() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_wait_a_little_for_what_is_being_read() {
+async fn requests_wait_briefly_for_index_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let list = packages(&[("a", 7)]);
@@ -268,7 +268,7 @@ async fn requests_wait_a_little_for_what_is_being_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_wait_longer_for_a_root() {
+async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let (first, second) = (packages(&[("a", 1)]), packages(&[("a", 2), ("b", 3)]));
@@ -287,7 +287,7 @@ async fn requests_wait_longer_for_a_root() {
 }
 
 #[test]
-fn a_mirror_is_known_by_its_list_alone() {
+fn mirror_is_recognised_by_its_package_index() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let list = packages(&[("a", 7)]);
@@ -306,7 +306,7 @@ fn a_mirror_is_known_by_its_list_alone() {
 }
 
 #[test]
-fn of_too_many_repositories_the_least_used_go_and_their_files_with_them() {
+fn too_many_repositories_evict_the_least_used_and_their_files() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let at = |n: usize| url(&format!("http://example.org/{n}/InRelease"));

@@ -90,7 +90,7 @@ fn check(packages: &[Package]) -> Result<(), TestCaseError> {
 }
 
 #[test]
-fn real_shapes_are_read() {
+fn realistic_indexes_are_parsed() {
     let names = |form| listed(form, &right(form)).unwrap().into_iter().map(|package| package.path).collect::<Vec<_>>();
     assert_eq!(names(Form::Primary), ["Packages/a/a.rpm"]);
     assert_eq!(names(Form::Packages), ["pool/a.deb"]);
@@ -146,7 +146,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn what_is_damaged_is_survived(form in prop::sample::select(&FORMS[..]), how in prop::collection::vec(damage(), 1..4)) {
+    fn corrupt_index_yields_valid_packages_or_error(form in prop::sample::select(&FORMS[..]), how in prop::collection::vec(damage(), 1..4)) {
         let mut bytes = right(form);
         how.iter().for_each(|damage| damage.apply(&mut bytes));
         if let Ok(packages) = listed(form, &bytes) {
@@ -155,7 +155,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_survived(form in prop::sample::select(&FORMS[..]), bytes in any::<Vec<u8>>(), text in any::<String>()) {
+    fn arbitrary_bytes_yield_valid_packages_or_error(form in prop::sample::select(&FORMS[..]), bytes in any::<Vec<u8>>(), text in any::<String>()) {
         for bytes in [&bytes, text.as_bytes()] {
             if let Ok(packages) = listed(form, bytes) {
                 check(&packages)?;

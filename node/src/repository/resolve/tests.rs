@@ -40,7 +40,7 @@ impl Short<'_> {
 }
 
 #[test]
-fn rpm_packages() {
+fn rpm_dependencies_are_resolved() {
     let list = Short(
         words(Family::Rpm),
         &[
@@ -87,7 +87,7 @@ fn rpm_packages() {
 }
 
 #[test]
-fn deb_packages() {
+fn deb_dependencies_are_resolved() {
     let list = Short(
         words(Family::Deb),
         &[
@@ -127,7 +127,7 @@ fn deb_packages() {
 }
 
 #[test]
-fn arch_packages() {
+fn arch_dependencies_are_resolved() {
     let list = Short(
         words(Family::Arch),
         &[
@@ -148,7 +148,7 @@ fn arch_packages() {
 }
 
 #[test]
-fn alpine_packages() {
+fn alpine_dependencies_are_resolved() {
     let list = Short(
         words(Family::Alpine),
         &[
@@ -208,7 +208,7 @@ impl Packages for Hostile {
 }
 
 #[test]
-fn what_a_list_may_cost_is_bounded() {
+fn worst_case_index_stops_at_resolver_limits() {
     let list = |count: u32| Hostile((0..count).map(|i| format!("0.{i}")).collect());
     let many = resolve(&list(CHOSEN_MAX as u32 + 9), words(Family::Deb), None, &["*"]);
     assert_eq!((many.packages.len(), many.is_cut), (CHOSEN_MAX, true));
@@ -236,7 +236,7 @@ fn written(family: Family, word: &str) -> String {
 proptest! {
     /// For any index, each dependency of a selected package is satisfied by a selected package or reported as missing.
     #[test]
-    fn needs_are_met_or_missing(
+    fn every_dependency_is_satisfied_or_reported_missing(
         family in prop_oneof![Just(Family::Rpm), Just(Family::Deb), Just(Family::Arch), Just(Family::Alpine)],
         rows in proptest::collection::vec(("[a-e] [0-2] (x|y|any)", "([a-e](=[0-2])? ?){0,2}", "([a-h](>=[0-3])? ?){0,3}"), 1..12),
     ) {
