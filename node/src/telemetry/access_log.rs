@@ -1,8 +1,8 @@
-//! The access log's file: lines are handed over in memory and written by a thread of their own, so that a slow or full
-//! disk never delays a request. When the thread cannot keep up, lines are dropped and counted.
+//! Writes the access log. Lines are queued in memory and written by a dedicated thread, so that a slow or full disk
+//! never delays a request. If the thread cannot keep up, lines are dropped and counted.
 //!
-//! The file is reopened on request (SIGHUP, for logrotate). Without logrotate it is bounded all the same: past a limit
-//! it becomes `access.log.1`, replacing the one before.
+//! The file is reopened on SIGHUP, for logrotate. Its size is bounded even without logrotate: once it exceeds
+//! `FILE_MAX`, it is renamed to `access.log.1`, replacing the previous file of that name.
 
 use std::cell::RefCell;
 use std::fs::{File, OpenOptions};
@@ -21,16 +21,17 @@ use super::{Record, format, past};
 use crate::config;
 use crate::fault::Fault;
 
-/// Lines waiting to be written, in bytes; more are dropped.
+/// The maximum size of the write queue, in bytes. Lines that do not fit are dropped.
 const PENDING_MAX: usize = 1024 * 1024;
 
-/// The file is renamed when it has grown past this.
+/// The size in bytes above which the log file is rotated.
 const FILE_MAX: u64 = 256 * 1024 * 1024;
 
-/// How long the writer gathers lines before it writes them: few large writes, and few wake-ups for requests to pay for.
+/// How long the writer collects lines before writing them. Batching reduces the number of writes, and the number of
+/// times that a request has to wake the writer.
 const GATHER: Duration = Duration::from_millis(100);
 
-/// A handle to the log; dropping it writes what is pending.
+/// A handle to the access log. Dropping it writes the queued lines.
 #[derive(Debug)]
 pub struct AccessLog {
     form: config::AccessLog,
@@ -42,9 +43,9 @@ pub struct AccessLog {
 #[derive(Debug, Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    /// To the writer: there is something to do.
+    /// Wakes the writer thread when it has work.
     work: Condvar,
-    /// From the writer: everything handed over before has been written or given up.
+    /// Signalled by the writer thread after it has written or dropped a batch of lines.
     done: Condvar,
     dropped: AtomicU64,
 }
@@ -54,14 +55,14 @@ struct Queue {
     pending: Vec<u8>,
     reopen: bool,
     closing: bool,
-    /// Somebody waits for `done`.
+    /// A caller of `flush` is waiting, so the writer must not delay.
     flush: bool,
-    /// The writer has taken lines and not yet written them.
+    /// The writer thread has taken lines from the queue but has not written them yet.
     writing: bool,
 }
 
 impl AccessLog {
-    /// Opens the file (0640, appending) and starts the writer. `None` when the log is off.
+    /// Opens the file for appending (mode 0640) and starts the writer thread. Returns `None` if the log is disabled.
     pub fn open(form: config::AccessLog, path: &Path) -> Result<Option<Self>, Fault> {
         if form == config::AccessLog::Off {
             return Ok(None);
@@ -77,7 +78,7 @@ impl AccessLog {
         Ok(Some(Self { form, path: path.to_owned(), shared, writer: Some(writer) }))
     }
 
-    /// Hands over the line of a record. Never blocks on the disk.
+    /// Formats a record and queues the line for writing. Never blocks on the disk.
     pub fn write(&self, record: &Record<'_>) {
         thread_local! {
             static LINE: RefCell<String> = const { RefCell::new(String::new()) };
@@ -104,24 +105,25 @@ impl AccessLog {
         }
     }
 
-    /// Lines that were never written: the disk was too slow or failed.
+    /// Returns the number of lines that were lost because the disk was too slow or a write failed.
     pub fn dropped(&self) -> u64 {
         self.shared.dropped.load(Ordering::Relaxed)
     }
 
-    /// From the next line on the file is a new one of the same name (after logrotate has moved the old one).
+    /// Makes the writer reopen the file before its next write. Call this after logrotate has moved the old file.
     pub fn reopen(&self) {
         self.shared.queue().reopen = true;
         self.shared.work.notify_one();
     }
 
-    /// The latest requests for URLs that have `part` in them and are `wanted`, the last in front. Blocks.
+    /// Returns the most recent requests whose log line contains `part` and whose URL satisfies `wanted`, newest first.
+    /// Blocks on the disk.
     pub fn search(&self, part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
         self.flush();
         past::search(&[&older(&self.path), &self.path], part, wanted)
     }
 
-    /// Waits until everything handed over before is written. Blocks.
+    /// Blocks until all queued lines have been written.
     pub fn flush(&self) {
         let mut queue = self.shared.queue();
         while queue.writing || queue.reopen || !queue.pending.is_empty() {
@@ -147,7 +149,8 @@ impl Shared {
         self.queue.lock()
     }
 
-    /// Waits for work, then until enough has gathered or somebody is in a hurry.
+    /// Waits for work, then keeps collecting lines for up to `GATHER`. Returns early if the queue is a quarter full, or
+    /// if the log is being flushed or closed.
     fn gather(&self) -> MutexGuard<'_, Queue> {
         let idle = |q: &mut Queue| q.pending.is_empty() && !q.reopen && !q.closing && !q.flush;
         let gathering = |q: &mut Queue| q.pending.len() < PENDING_MAX / 4 && !q.closing && !q.flush;
@@ -158,7 +161,7 @@ impl Shared {
     }
 }
 
-/// The writer's thread.
+/// Runs the main loop of the writer thread.
 fn write_until_closed(shared: &Shared, mut output: Output) {
     let mut lines = Vec::new();
     let mut failing = false;
@@ -196,14 +199,14 @@ fn write_until_closed(shared: &Shared, mut output: Output) {
     }
 }
 
-/// The log before this one.
+/// Returns the path of the rotated log file, which is `path` with `.1` appended.
 fn older(path: &Path) -> PathBuf {
     let mut older = path.to_owned().into_os_string();
     older.push(".1");
     older.into()
 }
 
-/// The file and how long it has become.
+/// The open log file and its current size.
 struct Output {
     path: PathBuf,
     file: File,

@@ -1,6 +1,7 @@
-//! A metric that only grows, with the name and the meaning that monitoring sees. Many threads may advance it at once: each has
-//! cache lines of its own, and a reader adds them up. The crates of the field count in one place for all threads, which would
-//! go from core to core with every answer.
+//! Monotonic counters with Prometheus names and help texts.
+//!
+//! Counters are sharded: each thread increments its own cache line, and a reader sums the shards. The common metrics
+//! crates use one atomic for all threads, whose cache line would bounce between cores on every response.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,19 +11,19 @@ use parking_lot::Mutex;
 
 use super::exposition::Page;
 
-/// Threads beyond this many share.
+/// The number of shards per counter. If there are more threads than this, some of them share a shard.
 const SHARDS: usize = 8;
 
-/// The labels of one count: `("class", "package")`.
+/// The labels of one time series, as pairs such as `("class", "package")`.
 type Labels = Vec<(&'static str, &'static str)>;
 
-/// A value for monitoring. Every count is there from the start: Prometheus sees an increase only from a number that it has seen
-/// before, so that the first event of a kind would go unnoticed.
+/// A metric that can be exported to Prometheus. Every series is exported from startup, with a value of zero. Prometheus
+/// detects an increase only relative to an earlier sample, so it would otherwise miss the first event.
 pub(super) trait Metric {
     fn export(&self, page: &mut Page);
 }
 
-/// A count for each of `N` combinations of labels, which are known beforehand.
+/// A counter with one value for each of `N` fixed label combinations.
 #[derive(Debug)]
 pub(super) struct Counter<const N: usize = 1> {
     name: &'static str,
@@ -31,7 +32,8 @@ pub(super) struct Counter<const N: usize = 1> {
     shards: [Shard<N>; SHARDS],
 }
 
-/// One thread's part. Aligned so that no two share a cache line (or a pair of them, which processors fetch together).
+/// One thread's share of a counter. The alignment keeps shards in separate pairs of cache lines, because CPUs prefetch
+/// adjacent lines together.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Shard<const N: usize>([AtomicU64; N]);
@@ -51,7 +53,7 @@ impl Counter {
 }
 
 impl<const N: usize> Counter<N> {
-    /// `labels` says which ones each of the `N` counts has.
+    /// Creates a counter with `N` series. `labels` maps the index of a series to its labels.
     pub(super) fn labelled(name: &'static str, help: &'static str, labels: fn(usize) -> Labels) -> Self {
         let shard = |_| Shard(std::array::from_fn(|_| AtomicU64::new(0)));
         Self { name, help, labels, shards: std::array::from_fn(shard) }
@@ -83,7 +85,8 @@ fn own_shard() -> usize {
     MINE.get()
 }
 
-/// A count for each word of one label, for what happens seldom. A word that was not known beforehand is counted all the same.
+/// A counter with one series per value of a single label. It takes a lock, so it suits rare events only. Label values
+/// that were not declared in advance are counted too.
 #[derive(Debug)]
 pub(super) struct WordCounter {
     name: &'static str,

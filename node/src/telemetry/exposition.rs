@@ -1,12 +1,12 @@
-//! Text as Prometheus reads it (exposition format 0.0.4).
+//! Writes the Prometheus text exposition format, version 0.0.4.
 
 use std::fmt::{Display, Write};
 
-/// A page that grows by families and samples. A family's name stands before its samples.
+/// Builds a metrics page. Each metric family must be started before its samples are added.
 #[derive(Debug, Default)]
 pub(super) struct Page {
     text: String,
-    /// The name of the family that was begun last.
+    /// The name of the current metric family.
     family: &'static str,
 }
 
@@ -17,7 +17,7 @@ impl Page {
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
-    /// A sample of the family that was begun last.
+    /// Adds a sample to the current metric family.
     pub(super) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) {
         self.text.push_str(self.family);
         for (i, (label, text)) in labels.iter().enumerate() {
@@ -29,7 +29,7 @@ impl Page {
         let _ = writeln!(self.text, "{close} {value}");
     }
 
-    /// A family of one sample without labels.
+    /// Adds a metric family that consists of a single sample without labels.
     pub(super) fn value(&mut self, name: &'static str, kind: &str, help: &str, value: impl Display) {
         self.family(name, kind, help);
         self.sample(&[], value);

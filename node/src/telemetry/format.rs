@@ -1,7 +1,7 @@
-//! Lines of the access log: one finished request in, one line of printable ASCII out. Pure.
+//! Formats a finished request as one access log line of printable ASCII. This module does no I/O.
 //!
-//! Text from clients and servers is escaped and cut to a bound, so that no request can forge a line or fill the disk;
-//! user names and passwords in URLs are left out. Fields that carry secrets never reach the ledger.
+//! Text from clients and servers is escaped and truncated, so that a request cannot forge a log line or fill the disk.
+//! User names and passwords are removed from URLs. Headers that carry credentials are never logged.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
@@ -10,13 +10,13 @@ use super::{Record, private};
 use crate::config;
 use crate::os::clock::Timestamp;
 
-/// Longest URL in a line, in bytes; the rest is cut.
+/// The maximum length of a logged URL, in bytes. Longer URLs are truncated.
 const URL_MAX: usize = 4096;
 
-/// Longest other text of a client in a line.
+/// The maximum length of any other logged text, in bytes.
 const TEXT_MAX: usize = 256;
 
-/// Appends the line for a record, with its end of line, to `out`; nothing when the log is off.
+/// Appends the log line for a record to `out`, including the newline. Appends nothing if the log is disabled.
 pub(super) fn line(form: config::AccessLog, record: &Record<'_>, out: &mut String) {
     // Writing to a `String` cannot fail.
     let _ = match form {
@@ -27,7 +27,7 @@ pub(super) fn line(form: config::AccessLog, record: &Record<'_>, out: &mut Strin
     };
 }
 
-/// Squid's native format: `%ts.%03tu %6tr %>a %Ss/%03>Hs %<st %rm %ru %[un %Sh/%<a %mt`.
+/// Writes a line in Squid's native format: `%ts.%03tu %6tr %>a %Ss/%03>Hs %<st %rm %ru %[un %Sh/%<a %mt`.
 fn squid(r: &Record<'_>, out: &mut String) -> fmt::Result {
     writeln!(
         out,
@@ -47,7 +47,7 @@ fn squid(r: &Record<'_>, out: &mut String) -> fmt::Result {
     )
 }
 
-/// The combined log format of web servers.
+/// Writes a line in the combined log format that web servers use.
 fn combined(r: &Record<'_>, out: &mut String) -> fmt::Result {
     write!(out, "{} - - [", r.client.to_canonical())?;
     common_log_time(r.finished, out)?;
@@ -63,7 +63,7 @@ fn combined(r: &Record<'_>, out: &mut String) -> fmt::Result {
     )
 }
 
-/// One JSON object a line.
+/// Writes the record as a JSON object on one line.
 fn json(r: &Record<'_>, out: &mut String) -> fmt::Result {
     out.push_str("{\"time\":\"");
     rfc3339(r.finished, out)?;
@@ -88,7 +88,8 @@ fn json(r: &Record<'_>, out: &mut String) -> fmt::Result {
     writeln!(out, ",\"status\":{},\"bytes\":{},\"aborted\":{}}}", r.status, r.bytes, r.aborted)
 }
 
-/// A text that holds no space, quote or control character: others appear as `%XX`. Never empty.
+/// Formats text as one space-delimited log field. Spaces, quotes, backslashes and unprintable bytes become `%XX`, and
+/// empty text becomes `-`.
 struct Word<'a>(&'a str, usize);
 
 impl fmt::Display for Word<'_> {
@@ -101,7 +102,7 @@ impl fmt::Display for Word<'_> {
     }
 }
 
-/// A text between double quotes: quotes, backslashes and what is not printable appear as `\xXX`.
+/// Formats text for use between double quotes. Quotes, backslashes and unprintable bytes become `\xXX`.
 struct Quoted<'a>(&'a str, usize);
 
 impl fmt::Display for Quoted<'_> {
@@ -111,7 +112,7 @@ impl fmt::Display for Quoted<'_> {
     }
 }
 
-/// The inside of a JSON string.
+/// Formats text as the contents of a JSON string, without the enclosing quotes.
 struct JsonText<'a>(&'a str, usize);
 
 impl fmt::Display for JsonText<'_> {
@@ -133,7 +134,8 @@ impl fmt::Display for JsonText<'_> {
     }
 }
 
-/// Writes runs of plain bytes at once and each other byte by `escape`.
+/// Writes `text`, truncated to `max` bytes. Runs of `plain` bytes are written unchanged, and all other bytes are passed
+/// to `escape`.
 fn escaped(
     f: &mut fmt::Formatter<'_>,
     text: &str,
@@ -151,7 +153,7 @@ fn escaped(
     f.write_str(cut)
 }
 
-/// The start of a text of at most `max` bytes, and the mark that says that it was cut.
+/// Truncates `text` to at most `max` bytes. Also returns the suffix to append, which is `...` if text was removed.
 fn bounded(text: &str, max: usize) -> (&str, &'static str) {
     if text.len() <= max {
         return (text, "");
@@ -160,12 +162,14 @@ fn bounded(text: &str, max: usize) -> (&str, &'static str) {
     (&text[..end], "...")
 }
 
-/// A URL without secrets, and with nothing behind the `?`, where people put keys and sessions; Squid does the same (`strip_query_terms`).
+/// Redacts a URL and removes its query string, which often contains keys or session IDs. Squid does the same
+/// (`strip_query_terms`).
 fn without_secrets(url: &str) -> Cow<'_, str> {
     private::shown(url.find('?').map_or(url, |at| &url[..=at]))
 }
 
-/// `text/html` of `text/html; charset=utf-8`; `-` when there is none.
+/// Strips the parameters from a `Content-Type`, so that `text/html; charset=utf-8` becomes `text/html`. Returns `-` if
+/// there is no type.
 fn media_type(content_type: Option<&str>) -> &str {
     match content_type.and_then(|t| t.split(';').next()).map(str::trim) {
         Some(media_type) if !media_type.is_empty() => media_type,
@@ -173,17 +177,17 @@ fn media_type(content_type: Option<&str>) -> &str {
     }
 }
 
-/// `01/Nov/2026:09:43:05 +0000`.
+/// Writes a timestamp in the common log format: `01/Nov/2026:09:43:05 +0000`.
 fn common_log_time(at: Timestamp, out: &mut String) -> fmt::Result {
     write!(out, "{}", civil(at).strftime("%d/%b/%Y:%H:%M:%S +0000"))
 }
 
-/// `2026-11-01T09:43:05.123Z`.
+/// Writes a timestamp in RFC 3339 format: `2026-11-01T09:43:05.123Z`.
 pub(super) fn rfc3339(at: Timestamp, out: &mut String) -> fmt::Result {
     write!(out, "{:.3}", civil(at))
 }
 
-/// Times beyond the year 9999 count as 1970.
+/// Converts to a `jiff` timestamp. Times after the year 9999 are out of range and become 1970.
 fn civil(at: Timestamp) -> jiff::Timestamp {
     (i64::try_from(at.0).ok()).and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()).unwrap_or_default()
 }

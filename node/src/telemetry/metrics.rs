@@ -1,5 +1,5 @@
-//! The page for monitoring: base units, `_total` for what only grows. What is counted brings its own name; here stand those of
-//! what is looked at when monitoring asks.
+//! Renders the Prometheus metrics page. Metrics use base units, and counter names end in `_total`. The counters in
+//! `Telemetry` carry their own names; this file defines the metrics that are sampled at scrape time.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::exposition::Page;
 use super::status::{Health, Root, Status};
 use crate::os::process;
 
-/// Counters of the traffic between the nodes of the site, since the start.
+/// Counters for the traffic between this node and its peers since the node started.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SiteCounts {
     pub handshakes_refused: u64,
@@ -18,7 +18,7 @@ pub struct SiteCounts {
     pub noise: u64,
 }
 
-/// The page for `/-/metrics`.
+/// Renders the response body for `/-/metrics`.
 pub fn render(telemetry: &Telemetry, status: &Status, health: &Health, site: SiteCounts) -> String {
     let mut page = Page::default();
     info(&mut page, status, health);
@@ -61,9 +61,9 @@ fn info(page: &mut Page, status: &Status, health: &Health) {
     page.value("imirror_upstreams_unreachable", "gauge", "Hosts remembered as unreachable.", health.unreachable.len());
 }
 
-/// Adds the repositories, and the packages fetched ahead.
+/// Adds the metrics for repositories and for the prefetcher.
 fn repositories(page: &mut Page, status: &Status) {
-    // Those that differ in a secret only look the same, and no sample may stand twice.
+    // URLs that differ only in a secret are identical after redaction, and a series must not appear twice.
     let roots: BTreeMap<&str, &Root> =
         status.repos.iter().flat_map(|repo| &repo.roots).map(|root| (root.url.as_str(), root)).collect();
     let roots = || roots.values();
@@ -100,7 +100,7 @@ fn between_nodes(page: &mut Page, site: SiteCounts) {
     }
 }
 
-/// By the names that every exporter has for them.
+/// Adds the process metrics, under the standard names that Prometheus exporters use.
 fn resources(page: &mut Page) {
     let usage = process::usage();
     page.value("process_cpu_seconds_total", "counter", "Processor time of all threads.", usage.cpu_seconds);

@@ -1,5 +1,5 @@
-//! Events: counters, the access log and the words for both. Written by every stage, read by people and
-//! monitoring; it influences no decision.
+//! Counters, the access log and the traffic history. Every stage of a request writes to this module, and administrators
+//! and monitoring systems read from it. It never influences how a request is handled.
 
 pub mod access_log;
 mod counter;
@@ -30,34 +30,34 @@ use savings::Savings;
 use status::{Client, Failure, Refused, Saving};
 use trouble::Troubles;
 
-/// A request that is over: what the access log says of it.
+/// The access log record of a finished request.
 #[derive(Debug, Clone)]
 pub struct Record<'a> {
     pub finished: Timestamp,
-    /// From the first byte of the request to the last of the answer.
+    /// The time from the first byte of the request to the last byte of the response.
     pub elapsed: Duration,
     pub client: IpAddr,
     pub method: &'a str,
-    /// As the client asked for it.
+    /// The URL as the client requested it.
     pub url: &'a str,
     pub status: u16,
-    /// Of the answer's body that went to the client.
+    /// The number of response body bytes sent to the client.
     pub bytes: u64,
     pub outcome: Outcome,
     pub subject: Subject,
-    /// The asked server or node, in the words of [`Hierarchy`]; `None` is nobody.
+    /// The server or peer that the request was forwarded to, if any, formatted by [`Hierarchy`].
     pub from: Option<&'a str>,
-    /// The answer's `Content-Type`.
+    /// The `Content-Type` of the response.
     pub content_type: Option<&'a str>,
     pub user_agent: Option<&'a str>,
     pub referer: Option<&'a str>,
-    /// The client went before the answer was complete.
+    /// Whether the client disconnected before the response was complete.
     pub aborted: bool,
-    /// The label of the fault that ended or replaced the answer.
+    /// The label of the fault that interrupted or replaced the response.
     pub fault: Option<&'static str>,
 }
 
-/// The origin of bytes.
+/// The source of transferred bytes, as reported in the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     Memory,
@@ -70,7 +70,7 @@ const ORIGINS: [&str; 4] = ["memory", "disk", "peers", "upstream"];
 const OUTCOMES: usize = Outcome::ALL.len();
 const SUBJECTS: usize = Subject::ALL.len();
 
-/// The labels of all faults, and the words with which a Squid's questions are answered and refused.
+/// All values of `Fault::label`. They are listed here so that each one is exported as zero from startup.
 const CAUSES: [&str; 25] = [
     "bad-request",
     "changed",
@@ -101,10 +101,10 @@ const CAUSES: [&str; 25] = [
 const ICP_ANSWERS: [&str; 5] = ["denied", "error", "hit", "miss", "miss-nofetch"];
 const ICP_REFUSALS: [&str; 4] = ["malformed", "opcode", "too-long", "version"];
 
-/// The counters and the access log. Nothing in it blocks or waits.
+/// The node's counters and its access log. Recording an event never blocks on I/O.
 ///
-/// A new metric is a field here, with its name and meaning in [`Telemetry::new`] and a method that counts, and the call of that
-/// method where it happens. What is not counted but looked at when monitoring asks stands in `metrics`.
+/// To add a counter, add a field here, give it a name and a help text in [`Telemetry::new`], and add a method that
+/// increments it. Values that are sampled at scrape time belong in the `metrics` module.
 #[derive(Debug)]
 pub struct Telemetry {
     requests: Counter<{ OUTCOMES * SUBJECTS }>,
@@ -126,7 +126,7 @@ pub struct Telemetry {
 }
 
 impl Telemetry {
-    /// Counts from zero, and writes lines to this access log, if any.
+    /// Creates the telemetry with all counters at zero and an optional access log.
     pub fn new(access_log: Option<AccessLog>) -> Arc<Self> {
         Arc::new(Self {
             requests: Counter::labelled(
@@ -184,9 +184,9 @@ impl Telemetry {
         })
     }
 
-    /// All that is counted here, for monitoring.
+    /// Returns all counters, for export to Prometheus.
     fn metrics(&self) -> [&dyn Metric; 13] {
-        // Named one by one, so that the compiler misses a new one.
+        // The pattern is exhaustive, so that adding a field causes a compile error here.
         let Self {
             requests,
             bytes_to_clients,
@@ -222,7 +222,7 @@ impl Telemetry {
         ]
     }
 
-    /// Counts a request that is over. Its bytes are counted by [`Telemetry::sent`] as they go.
+    /// Counts a finished request. Its bytes are counted separately by [`Telemetry::sent`] while they are being sent.
     pub fn ended(&self, outcome: Outcome, subject: Subject, is_aborted: bool, fault: Option<&'static str>) {
         self.requests.add_to(place(outcome, subject), 1);
         if is_aborted {
@@ -233,47 +233,47 @@ impl Telemetry {
         }
     }
 
-    /// A client got so many bytes of what `server` has, where that is known.
+    /// Adds a response of `bytes` bytes to the statistics of the client and, if it is known, of the upstream `server`.
     pub fn served(&self, now: Timestamp, client: IpAddr, server: Option<&str>, outcome: Outcome, bytes: u64) {
         let saved = if outcome.saves_uplink() { bytes } else { 0 };
         self.bytes_saved.add(saved);
-        // A server that has answered nothing may be a name that somebody has mistyped.
+        // Do not list a server for a failed or denied request, because its name may be a typo.
         let server = server.filter(|_| !matches!(outcome, Outcome::Error | Outcome::Denied));
         self.savings.add(now, client, server, bytes, saved);
     }
 
-    /// The configuration does not permit this client.
+    /// Records that a client was refused because the configuration does not allow its address.
     pub fn refused(&self, now: Timestamp, client: IpAddr) {
         self.savings.refuse(now, client);
     }
 
-    /// The clients, who came last in front.
+    /// Returns the known clients, most recently seen first.
     pub fn clients(&self) -> Vec<Client> {
         self.savings.clients()
     }
 
-    /// Takes up the clients that an earlier run has known.
+    /// Restores the client statistics that an earlier run saved.
     pub fn recall_clients(&self, clients: Vec<Client>) {
         self.savings.recall(clients);
     }
 
-    /// Clients that were refused since the start, the last in front.
+    /// Returns the clients that were refused since the node started, most recent first.
     pub fn refused_clients(&self) -> Vec<Refused> {
         self.savings.refused()
     }
 
-    /// The servers from which most was had.
+    /// Returns the upstream servers whose content accounts for the most bytes served.
     pub fn servers(&self) -> Vec<Saving> {
         self.savings.servers()
     }
 
-    /// Has anything come from this server since the start?
+    /// Returns whether content from this upstream server has been served since the node started.
     pub fn knows_server(&self, server: &str) -> bool {
         self.savings.knows(server)
     }
 
-    /// Bytes of an answer's body were given to a client's connection. `origin` is where they lay; `None` where they were counted
-    /// as they arrived, as those of a download.
+    /// Counts response body bytes that were written to a client connection. `origin` is where they were read from. Pass
+    /// `None` for bytes of a download, whose origin was already counted when they arrived.
     pub fn sent(&self, subject: Subject, origin: Option<Origin>, bytes: u64) {
         self.bytes_to_clients.add_to(subject as usize, bytes);
         if let Some(origin) = origin {
@@ -281,7 +281,7 @@ impl Telemetry {
         }
     }
 
-    /// Bytes of a body crossed the uplink, whoever they are for.
+    /// Counts body bytes received from upstream, regardless of who requested them.
     pub fn received_from_upstream(&self, bytes: u64) {
         self.bytes_from.add_to(Origin::Upstream as usize, bytes);
     }
@@ -294,50 +294,50 @@ impl Telemetry {
         self.bytes_to_peers.add(bytes);
     }
 
-    /// Bytes went through a tunnel, either way.
+    /// Counts bytes that passed through a tunnel in either direction.
     pub fn tunnelled(&self, bytes: u64) {
         self.bytes_tunnelled.add(bytes);
     }
 
-    /// Upstream was asked whether a stored object is current.
+    /// Counts a revalidation of a cached object with upstream.
     pub fn revalidated(&self) {
         self.revalidations.add(1);
     }
 
-    /// An object was dropped for want of room.
+    /// Counts an object that was evicted to free disk space.
     pub fn evicted(&self, bytes: u64) {
         self.evictions.add(1);
         self.bytes_evicted.add(bytes);
     }
 
-    /// A fault that ended no answer (a refused request, a background refresh, a peer); those that did come with their
-    /// record. `what` was asked for.
+    /// Counts and records a fault that did not end a client response, such as a refused request, a failed background
+    /// refresh or a peer error. `what` names the requested resource. Faults that end a response are counted by `ended`.
     pub fn failed(&self, now: Timestamp, what: &str, fault: &Fault) {
         self.faults.add(fault.label());
         self.note(now, what, fault);
     }
 
-    /// A question of ICP was answered so.
+    /// Counts an ICP response of the type `word`.
     pub fn icp_answered(&self, word: &'static str) {
         self.icp_answers.add(word);
     }
 
-    /// A datagram was no question of ICP.
+    /// Counts a datagram that was not a valid ICP query. `word` is the reason.
     pub fn icp_refused(&self, word: &'static str) {
         self.icp_refused.add(word);
     }
 
-    /// For people: a fault of which the count comes with its record.
+    /// Adds a fault to the list of recent failures without counting it. Use this if `ended` counts the fault.
     pub fn note(&self, now: Timestamp, what: &str, fault: &Fault) {
         self.troubles.note(now, what, fault);
     }
 
-    /// Returns recent failures, the latest first.
+    /// Returns the recent failures, newest first.
     pub fn failures(&self) -> Vec<Failure> {
         self.troubles.latest()
     }
 
-    /// The sums for `status`.
+    /// Returns the traffic totals for `imirror status`.
     pub fn traffic(&self) -> Traffic {
         let requests = |wanted: &dyn Fn(Outcome) -> bool| -> u64 {
             let outcomes = Outcome::ALL.into_iter().filter(|o| wanted(*o));
@@ -365,7 +365,7 @@ impl Telemetry {
         }
     }
 
-    /// The access log, to reopen or close it.
+    /// Returns the access log, or `None` if it is disabled.
     pub fn access_log(&self) -> Option<&AccessLog> {
         self.access_log.as_ref()
     }
@@ -416,7 +416,8 @@ mod tests {
         );
     }
 
-    /// The labels that `Fault::label` gives, read from its source: one that is missing here would have no zero.
+    /// Compares `CAUSES` with the labels in the source of `Fault::label`. A label that is missing from `CAUSES` would
+    /// not be exported until its first occurrence.
     #[test]
     fn every_cause_is_exported_from_the_start() {
         let source = include_str!("../fault.rs");

@@ -1,44 +1,44 @@
-//! How a request ended, in the words that the log, the metrics and `Cache-Status` share.
+//! The outcome of a request, and its representation in the access log, the metrics and the `Cache-Status` header.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// How a request was answered.
+/// How a request was served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// From the memory of this node, without asking upstream.
+    /// Served from this node's memory without contacting upstream.
     MemoryHit,
-    /// From the disk of this node, without asking upstream.
+    /// Served from this node's disk without contacting upstream.
     Hit,
-    /// From another node of the site.
+    /// Fetched from another node of the site.
     PeerHit,
-    /// From upstream, by a download that this request began.
+    /// Fetched from upstream by a download that this request started.
     Miss,
-    /// By joining a download that another request began.
+    /// Served from a download that another request had started.
     Collapsed,
-    /// From this node, after upstream confirmed it.
+    /// Served from this node's cache after a successful revalidation with upstream.
     RefreshUnmodified,
-    /// From upstream, which has a newer version than this node had.
+    /// Fetched from upstream, because revalidation found a newer version than the cached one.
     RefreshModified,
-    /// From this node, unconfirmed because upstream is unreachable.
+    /// Served from this node's cache without revalidation, because upstream is unreachable.
     Stale,
-    /// A tunnel (CONNECT); its bytes are not looked at.
+    /// Relayed through a CONNECT tunnel, whose contents are not inspected.
     Tunnel,
-    /// Passed on as an ordinary proxy does, nothing kept.
+    /// Forwarded to upstream without caching the response.
     Pass,
-    /// Refused: a network, destination, port or method that is not permitted.
+    /// Denied because the client's network, the destination, the port or the method is not allowed.
     Denied,
-    /// Failed: a malformed request, or no source had an answer.
+    /// Failed because the request was malformed or no source could provide a response.
     Error,
-    /// The node's own pages under `/-/`.
+    /// A request for one of the node's own endpoints under `/-/`.
     Own,
 }
 
 impl Outcome {
-    /// All of them, in the order of their numbers.
+    /// All outcomes, in the order of their discriminants.
     pub const ALL: [Self; 13] = [
         Self::MemoryHit,
         Self::Hit,
@@ -55,7 +55,7 @@ impl Outcome {
         Self::Own,
     ];
 
-    /// The word in metrics and in the JSON log.
+    /// Returns the name of the outcome in metric labels and in the JSON access log.
     pub fn word(self) -> &'static str {
         match self {
             Self::MemoryHit => "memory-hit",
@@ -74,7 +74,7 @@ impl Outcome {
         }
     }
 
-    /// For people: where the answer came from.
+    /// Returns a human-readable description of where the response came from.
     pub fn in_words(self) -> &'static str {
         match self {
             Self::MemoryHit => "from the memory of this node",
@@ -93,7 +93,7 @@ impl Outcome {
         }
     }
 
-    /// Squid's result code (`%Ss`) for an answer with this status.
+    /// Returns Squid's result code (`%Ss`) for this outcome and HTTP status.
     pub fn squid_code(self, status: u16) -> &'static str {
         match self {
             Self::MemoryHit | Self::Hit if status == 304 => "TCP_IMS_HIT",
@@ -107,12 +107,12 @@ impl Outcome {
             Self::Denied => "TCP_DENIED",
             Self::Error if status < 500 => "NONE",
             Self::Own => "NONE",
-            // Squid logs what a sibling answered as a miss, with SIBLING_HIT as the hierarchy code.
+            // Squid logs a response from a sibling cache as a miss with the hierarchy code SIBLING_HIT.
             Self::PeerHit | Self::Miss | Self::Pass | Self::Error => "TCP_MISS",
         }
     }
 
-    /// The parameters of this node's member of `Cache-Status` (RFC 9211 section 2).
+    /// Returns the parameters for this node's entry in the `Cache-Status` header (RFC 9211 section 2).
     pub fn cache_status(self) -> &'static str {
         match self {
             Self::MemoryHit | Self::Hit => "hit",
@@ -129,35 +129,36 @@ impl Outcome {
         }
     }
 
-    /// Did the content come without another download from upstream?
+    /// Returns whether the content was served without an additional download from upstream.
     pub fn saves_uplink(self) -> bool {
         self.is_hit() || matches!(self, Self::PeerHit | Self::Stale)
     }
 
-    /// Did the content come from this node, or from a download that was under way for another?
+    /// Returns whether the request counts as a local hit. This includes joining a download that was already in
+    /// progress.
     pub fn is_hit(self) -> bool {
         matches!(self, Self::MemoryHit | Self::Hit | Self::Collapsed | Self::RefreshUnmodified)
     }
 }
 
-/// The subject of a request, as metrics divide it.
+/// The kind of content that was requested. Metrics report it in the `class` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Subject {
     Package,
     ImmutableMetadata,
     MutableMetadata,
-    /// Not ours, tunnels included.
+    /// Anything that is not repository content, including tunnels.
     Other,
-    /// The node's own pages.
+    /// The node's own endpoints under `/-/`.
     Own,
 }
 
 impl Subject {
-    /// All of them, in the order of their numbers.
+    /// All subjects, in the order of their discriminants.
     pub const ALL: [Self; 5] = [Self::Package, Self::ImmutableMetadata, Self::MutableMetadata, Self::Other, Self::Own];
 
-    /// The word in metrics and in the JSON log.
+    /// Returns the name of the subject in metric labels and in the JSON access log.
     pub fn word(self) -> &'static str {
         match self {
             Self::Package => "package",
@@ -169,21 +170,22 @@ impl Subject {
     }
 }
 
-/// The asked server or node, in Squid's hierarchy codes (`%Sh/%<a`); `Display` gives the log's word.
+/// Where a request was forwarded to. `Display` formats it as Squid's hierarchy field (`%Sh/%<a`) for the access log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hierarchy<'a> {
-    /// Nobody.
+    /// The request was not forwarded.
     None,
-    /// A server of the world.
+    /// The request went directly to the upstream server with this address.
     Direct(IpAddr),
-    /// The parent proxy.
+    /// The request went through the parent proxy.
     Parent(&'a str),
-    /// A peer that had it.
+    /// A peer served the content.
     Sibling(&'a str),
 }
 
 impl Hierarchy<'_> {
-    /// The address or name alone, of the text that `Display` makes: `192.0.2.1` of `HIER_DIRECT/192.0.2.1`.
+    /// Extracts the address or name from a formatted hierarchy field. For `HIER_DIRECT/192.0.2.1` it returns
+    /// `192.0.2.1`.
     pub fn address(text: &str) -> &str {
         text.split_once('/').map_or(text, |(_, address)| address)
     }
@@ -228,7 +230,7 @@ mod tests {
         assert_eq!(Outcome::Error.squid_code(504), "TCP_MISS");
     }
 
-    /// RFC 9211 2.2: what has been forwarded is no hit.
+    /// A forwarded request must not also be reported as a hit (RFC 9211 2.2).
     #[test]
     fn a_request_is_forwarded_or_a_hit() {
         let both = |status: &str| status.contains("hit") && status.contains("fwd=");

@@ -1,4 +1,4 @@
-//! The access log as a memory: its lines are read as `format` writes them, the latest in front.
+//! Searches the access log for past requests by parsing the lines that the `format` module writes.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -11,20 +11,22 @@ use super::outcome::{Hierarchy, Outcome};
 use super::status::Request;
 use crate::os::clock::Timestamp;
 
-/// Bytes at the end of a log that are looked at: weeks of a busy node, in a fraction of a second.
+/// The number of bytes that are searched at the end of each log file. This covers weeks of traffic on a busy node and
+/// takes a fraction of a second.
 const LOOKED_AT: u64 = 64 << 20;
 
-/// Requests that are found.
+/// The maximum number of requests that a search returns.
 const FOUND_MAX: usize = 200;
 
-/// A longer line is none of ours.
+/// Lines with more bytes than this are skipped, because the node does not write such long lines.
 const LINE_MAX: usize = 16 * 1024;
 
-/// The latest requests in these files, the later file last, for URLs that have `part` in them and are `wanted`. Blocks.
+/// Returns the most recent requests whose log line contains `part` and whose URL satisfies `wanted`, newest first.
+/// `files` must be ordered from oldest to newest. Blocks on the disk.
 pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
     let mut found = VecDeque::new();
     for file in files {
-        // The older one may not be there.
+        // Errors are ignored, because the rotated file may not exist.
         let _ = each_line(file, |line| {
             let request = Some(line).filter(|line| line.contains(part)).and_then(read);
             if let Some(request) = request.filter(|request| wanted(&request.url)) {
@@ -50,7 +52,7 @@ fn each_line(path: &Path, mut each: impl FnMut(&str)) -> io::Result<()> {
     Ok(())
 }
 
-/// A line in any of the formats: the operator may have changed it.
+/// Parses a line in any of the log formats, because the administrator may have changed the format at some point.
 fn read(line: &str) -> Option<Request> {
     match line.as_bytes().first()? {
         b'{' => json(&serde_json::from_str(line).ok()?),
@@ -66,7 +68,7 @@ fn squid(line: &str) -> Option<Request> {
     let (code, status) = result.split_once('/')?;
     let status = status.parse().ok()?;
     let code = code.trim_end_matches("_ABORTED");
-    // Several have the code of a miss.
+    // Several outcomes are logged as TCP_MISS. The status and the hierarchy code distinguish them.
     let outcome = match code {
         "TCP_MISS" if status >= 500 => Some(Outcome::Error),
         "TCP_MISS" if from.starts_with("SIBLING_HIT") => Some(Outcome::PeerHit),
@@ -85,7 +87,7 @@ fn squid(line: &str) -> Option<Request> {
     })
 }
 
-/// It does not say how a request ended.
+/// Parses a line in the combined log format, which does not record the outcome or the source.
 fn combined(line: &str) -> Option<Request> {
     let (client, rest) = line.split_once(" - - [")?;
     let (time, rest) = rest.split_once("] \"")?;

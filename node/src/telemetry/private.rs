@@ -1,6 +1,8 @@
-//! Secrets in URLs: user names, keys in queries, tokens in paths. Whatever the node shows or logs goes through [`shown`].
+//! Redacts secrets in URLs: user names and passwords, keys in query strings, and tokens in paths. Everything that the
+//! node displays or logs goes through [`shown`].
 //!
-//! Programs on clients have the same rule, so that such URLs do not reach a node; `server/setup/private_urls.txt` has examples for all.
+//! The programs installed on clients apply the same rules, so that such URLs are not sent to a node in the first place.
+//! `server/setup/private_urls.txt` has test cases for all implementations.
 
 use std::borrow::Cow;
 
@@ -9,13 +11,13 @@ use super::status::{
     Root, Said, Site, Status, Why,
 };
 
-/// Stands in the place of a secret.
+/// The placeholder that replaces a secret.
 const HIDDEN: &str = "***";
 
-/// Words in the names of parameters whose values are secrets.
+/// A query parameter is treated as a secret if its name contains one of these words.
 const KEYS: [&str; 9] = ["token", "key", "auth", "passw", "pwd", "sig", "secret", "credential", "session"];
 
-/// A text in which `***` stands for whatever looks like a secret in a URL.
+/// Redacts all URLs in `text`. Credentials are removed, and anything else that looks like a secret becomes `***`.
 pub fn shown(text: &str) -> Cow<'_, str> {
     let mut out = String::new();
     let (mut copied, mut from) = (0, 0);
@@ -37,7 +39,7 @@ pub fn shown(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// A URL behind its `://`, if there is anything to hide in it.
+/// Redacts the part of a URL that follows `://`. Returns `None` if it contains no secrets.
 fn without_secrets(url: &str) -> Option<String> {
     let (authority, rest) = url.split_at(url.find(['/', '?', '#']).unwrap_or(url.len()));
     let host = authority.rsplit('@').next().unwrap_or_default();
@@ -60,7 +62,7 @@ fn path_without_secrets(path: &str) -> Option<String> {
     let before = |i: usize, back: usize| i.checked_sub(back).map_or("", |i| segments[i]);
     let is_secret = |i: usize| {
         let segment = segments[i];
-        // Digests, moments, and the names of packages look random, and are public.
+        // Digests, timestamps and package file names look random but are not secret.
         let is_public = before(i, 2) == "by-hash"
             || matches!(before(i, 1), "guids" | "blobstore")
             || i + 1 == segments.len() && segment.contains('.')
@@ -95,16 +97,16 @@ fn query_without_secrets(query: &str) -> Option<String> {
     found.then(|| clean.join("&"))
 }
 
-/// `20261224T000000Z`, as archives of repositories have them.
+/// Returns whether `segment` is a timestamp such as `20261224T000000Z`, as used by repository snapshot archives.
 fn is_moment(segment: &str) -> bool {
     let digits = |part: &str, len: usize| part.len() == len && part.bytes().all(|b| b.is_ascii_digit());
     let parts = segment.strip_suffix('Z').and_then(|rest| rest.split_once('T'));
     parts.is_some_and(|(day, time)| digits(day, 8) && digits(time, 6))
 }
 
-/// Does it look random: as hexadecimal, base32, base64, a UUID or a JSON web token?
+/// Returns whether `text` looks like a random token: hexadecimal, base32, base64, a UUID or a JSON Web Token.
 fn is_token(text: &str) -> bool {
-    // All that follow are longer.
+    // All of the token formats checked below are at least 8 characters long.
     if text.len() < 8 {
         return false;
     }
@@ -123,7 +125,8 @@ fn is_token(text: &str) -> bool {
             .any(|word| word.len() >= 12 && changes(word) >= 2 && !is_name_with_number(word))
 }
 
-/// How often a capital or a digit follows a small letter, a digit a capital, or a letter a digit: rarely in names, often in what is random.
+/// Counts transitions from lower case to upper case, and between letters and digits. Such transitions are rare in names
+/// but frequent in random tokens.
 fn changes(word: &[u8]) -> usize {
     let is_change = |a: u8, b: u8| match a {
         b'a'..=b'z' => b.is_ascii_uppercase() || b.is_ascii_digit(),
@@ -135,13 +138,13 @@ fn changes(word: &[u8]) -> usize {
     while i < word.len() {
         let changed = is_change(word[i - 1], word[i]);
         count += usize::from(changed);
-        // No letter counts for two.
+        // Skip ahead after a transition, so that no character is part of two transitions.
         i += 1 + usize::from(changed);
     }
     count
 }
 
-/// `debian12bookworm`.
+/// Returns whether `word` is a number between two lower-case words, such as `debian12bookworm`.
 fn is_name_with_number(word: &[u8]) -> bool {
     let small = |b: &&u8| b.is_ascii_lowercase();
     let (before, after) = (word.iter().take_while(small).count(), word.iter().rev().take_while(small).count());
@@ -149,9 +152,9 @@ fn is_name_with_number(word: &[u8]) -> bool {
     before > 0 && after > 0 && !number.is_empty() && number.iter().all(u8::is_ascii_digit)
 }
 
-/// Something with texts that people or programs are to see.
+/// A value with text fields that must be redacted before it is displayed or returned by the API.
 pub trait Hide {
-    /// Leaves out what looks like a secret.
+    /// Redacts everything that looks like a secret, in place.
     fn hide(&mut self);
 
     fn hidden(mut self) -> Self
@@ -193,7 +196,7 @@ macro_rules! hide {
     };
 }
 
-// Texts in which a URL may stand; a test looks whether any is missing.
+// These are the fields that can contain a URL. A test checks that no field of `Status` or `Health` is missing.
 hide! {
     Status { site, downloads, repos, helper, errors }
     Site { nodes }
@@ -259,7 +262,7 @@ mod tests {
         }
     }
 
-    /// Puts a URL with a secret in the place of every text that may be any.
+    /// Replaces every string in `example` with a URL that contains a secret, except in the fields listed in `but`.
     fn fill<T: serde::Serialize + serde::de::DeserializeOwned>(example: T, but: &[&str]) -> T {
         fn put(value: &mut Value, but: &[&str]) {
             match value {
@@ -287,7 +290,7 @@ mod tests {
         (status.helper.current, status.helper.missing) = (Some(status.downloads[0].clone()), vec!["x".into()]);
         let health = Health { degraded: vec!["x".into()], unreachable: vec!["x".into()] };
         status.site.nodes[0].report = Some(Report::of(status.clone(), health.clone()));
-        // Names, numbers and addresses, and a source, which is a word and a host.
+        // These fields never contain a URL. They hold names, IDs, addresses, times, or a hierarchy code with a host.
         let but = ["node", "id", "name", "address", "state", "source", "at"];
         let seen = [
             serde_json::to_string(&fill(status, &but).hidden()).unwrap(),

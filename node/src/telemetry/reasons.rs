@@ -1,5 +1,6 @@
-//! Reasons that the log gave lately for single URLs, also at levels that are not written: why something was not stored, or an old version sent.
-//! There is one log in a process, and one such memory.
+//! Remembers recent log events about individual URLs, such as why a file was not cached or why a stale version was
+//! served. Debug events are included even if the log level hides them. Like the log itself, the list is global to the
+//! process.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,10 +17,10 @@ use tracing_subscriber::registry::LookupSpan;
 use super::status::Reason;
 use crate::os::clock::Clock;
 
-/// Remembered; the oldest make room.
+/// The maximum number of remembered events. The oldest are dropped first.
 const REASONS_MAX: usize = 1000;
 
-/// Letters of one.
+/// The maximum length of a remembered message, in characters.
 const TEXT_MAX: usize = 300;
 
 static LATEST: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
@@ -28,16 +29,16 @@ static CLOCK: LazyLock<Clock> = LazyLock::new(Clock::system);
 
 struct Remember;
 
-/// To be added to the log's subscriber.
+/// Returns the layer that records events about URLs. Add it to the `tracing` subscriber.
 pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
-    // Only the places that name a URL are asked at all.
+    // Enable only the call sites that have a `url` field, so that other debug events cost nothing.
     let is_of_url = |metadata: &Metadata<'_>| {
         metadata.is_event() && *metadata.level() <= Level::DEBUG && metadata.fields().field("url").is_some()
     };
     Remember.with_filter(filter_fn(is_of_url).with_max_level_hint(LevelFilter::DEBUG))
 }
 
-/// Reasons for URLs that are `wanted`, the latest in front.
+/// Returns the remembered events whose URL satisfies `wanted`, newest first.
 pub fn of(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
     LATEST.lock().iter().filter(|reason| wanted(&reason.url)).cloned().collect()
 }
@@ -49,7 +50,7 @@ impl<S: Subscriber> Layer<S> for Remember {
         let text: String = [said.message, said.why].concat().chars().take(TEXT_MAX).collect();
         let reason = Reason { at: CLOCK.now(), url: said.url, why: text };
         let mut latest = LATEST.lock();
-        // The same again is no news.
+        // A repeated event replaces its earlier occurrence.
         latest.retain(|known| (&known.url, &known.why) != (&reason.url, &reason.why));
         latest.push_front(reason);
         latest.truncate(REASONS_MAX);

@@ -1,4 +1,4 @@
-//! Clients, refused ones too, and servers in whose place this node has answered: for the operator.
+//! Statistics for the administrator: traffic per client and per upstream server, and the clients that were refused.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use super::status::{Client, Refused, Saving};
 use crate::os::clock::Timestamp;
 
-/// Clients, and as many servers. When there are more, the smaller half goes.
+/// The maximum number of entries per table. When a table exceeds it, the half with the lower `Weight` is dropped.
 const NAMES_MAX: usize = 2048;
 
-/// Shown of the servers.
+/// The maximum number of upstream servers in a report.
 const SERVERS_SHOWN: usize = 20;
 
-/// Shown of the clients, and of those that are refused.
+/// The maximum number of clients in a report. The same limit applies separately to refused clients.
 const CLIENTS_SHOWN: usize = 200;
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct Sums {
     saved: u64,
 }
 
-/// A table is bounded and sorted by it.
+/// Ranks table entries for sorting and eviction. Servers are ranked by bytes, and clients by when they were last seen.
 trait Weight {
     fn weight(&self) -> u64;
 }
@@ -53,7 +53,8 @@ impl Weight for (Sums, Timestamp) {
 }
 
 impl Savings {
-    /// A client got `bytes`, `saved` of which did not cross the uplink, of what `server` has.
+    /// Records that a client received `bytes` bytes of content from `server`, of which `saved` did not cross the
+    /// uplink.
     pub(super) fn add(&self, now: Timestamp, client: IpAddr, server: Option<&str>, bytes: u64, saved: u64) {
         let one = Sums { requests: 1, bytes, saved };
         let mut tables = self.0.lock();
@@ -70,7 +71,7 @@ impl Savings {
         bound(&mut tables.clients);
     }
 
-    /// A client was refused: the configuration does not permit its network.
+    /// Records that a client was refused because the configuration does not allow its network.
     pub(super) fn refuse(&self, now: Timestamp, client: IpAddr) {
         let refused = &mut self.0.lock().refused;
         let (sums, last) = refused.entry(client).or_default();
@@ -78,7 +79,7 @@ impl Savings {
         bound(refused);
     }
 
-    /// The clients, who came last in front.
+    /// Returns the known clients, most recently seen first.
     pub(super) fn clients(&self) -> Vec<Client> {
         let client = |client: &IpAddr, (sums, last): &(Sums, Timestamp)| Client {
             name: client.to_string(),
@@ -99,7 +100,7 @@ impl Savings {
         greatest(&self.0.lock().refused, CLIENTS_SHOWN, refused)
     }
 
-    /// The servers from which most was had.
+    /// Returns the upstream servers whose content accounts for the most bytes served.
     pub(super) fn servers(&self) -> Vec<Saving> {
         greatest(&self.0.lock().servers, SERVERS_SHOWN, |name, sums| Saving {
             name: name.to_string(),
@@ -109,12 +110,12 @@ impl Savings {
         })
     }
 
-    /// Has anything come from this server?
+    /// Returns whether content from this upstream server has been served.
     pub(super) fn knows(&self, server: &str) -> bool {
         self.0.lock().servers.contains_key(server)
     }
 
-    /// Clients that an earlier run has known.
+    /// Restores the client statistics that an earlier run saved.
     pub(super) fn recall(&self, clients: Vec<Client>) {
         let mut tables = self.0.lock();
         for client in clients {
@@ -140,7 +141,7 @@ fn bound<K: Eq + Hash, V: Weight>(table: &mut HashMap<K, V>) {
         let mut weights: Vec<u64> = table.values().map(V::weight).collect();
         let (_, median, _) = weights.select_nth_unstable(NAMES_MAX / 2);
         let median = *median;
-        // Of those that are equal none stays, so that there is room in any case.
+        // Entries equal to the median are dropped too, so that the table shrinks even if all weights are equal.
         table.retain(|_, value| value.weight() > median);
     }
 }

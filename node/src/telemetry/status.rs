@@ -1,4 +1,4 @@
-//! The answer of `imirror status --json` and `/-/api/status`; the names are a public contract.
+//! The output of `imirror status --json` and `/-/api/status`. The JSON field names are a stable public interface.
 
 mod answers;
 mod site;
@@ -14,7 +14,7 @@ pub use answers::{Drain, Import, Lookup, Prefetch, Purged, Said, StoredObject, V
 pub use site::{ClientOfSite, Clients, Report};
 pub use why::{Found, Reason, Request, Why};
 
-/// Everything worth knowing about a running node.
+/// The complete status of a running node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     pub node: Node,
@@ -27,25 +27,25 @@ pub struct Status {
     pub repos: Vec<Repo>,
     pub helper: Prefetcher,
     pub history: Kept,
-    /// The latest first.
+    /// Recent failures, newest first.
     pub errors: Vec<Failure>,
-    /// Servers whose content came from here, since the start of the node; the most used first.
+    /// The upstream servers whose content this node has served since it started, sorted by bytes in descending order.
     #[serde(default)]
     pub servers: Vec<Saving>,
-    /// Clients, the last in front.
+    /// This node's clients, most recently seen first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clients: Vec<Client>,
-    /// Clients whose networks are not permitted.
+    /// Clients that were refused because their network is not allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<Refused>,
-    /// The line of the configuration that would permit them.
+    /// The configuration line that would allow the refused clients.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub permit: String,
 }
 
 #[cfg(test)]
 impl Status {
-    /// A busy little node, for tests of what shows it.
+    /// Returns the status of a small, busy node, for tests of the code that displays a status.
     pub(crate) fn example() -> Self {
         let history = Kept {
             today: Sums {
@@ -139,7 +139,7 @@ impl Status {
     }
 }
 
-/// The node that answers.
+/// The identity of the node that produced the status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Node {
     pub name: String,
@@ -147,19 +147,19 @@ pub struct Node {
     pub version: String,
     #[serde(with = "rfc3339")]
     pub started: Timestamp,
-    /// The address for clients, `ADDRESS:PORT`.
+    /// The address that clients connect to, as `ADDRESS:PORT`.
     pub address: String,
 }
 
-/// The nodes that work together.
+/// The site that this node belongs to, which is the cluster of nodes that share a token.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Site {
     pub id: String,
     pub nodes: Vec<Member>,
-    /// Sums of all nodes, also of those that are no more.
+    /// The traffic totals of all nodes, including nodes that have left the site.
     #[serde(default)]
     pub history: Kept,
-    /// Nodes that were there within the last day and are missing.
+    /// Nodes that were up within the last day but are now missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gone: Vec<Gone>,
     /// Nodes of other sites on this network.
@@ -167,25 +167,25 @@ pub struct Site {
     pub neighbours: Vec<Neighbour>,
 }
 
-/// A node of another site.
+/// A node on the same network that belongs to a different site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Neighbour {
     pub site: String,
-    /// As it calls itself, or its address.
+    /// The name that the node announces, or otherwise its address.
     pub name: String,
 }
 
-/// A node that has failed: it has not said goodbye.
+/// A node that disappeared without announcing a shutdown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gone {
     pub name: String,
     pub id: String,
     pub address: String,
-    /// Since it was last there.
+    /// The number of seconds since the node was last seen.
     pub seconds: u64,
 }
 
-/// The bytes sent to clients, and the part that did not cross the uplink.
+/// The traffic served for one upstream server. `bytes_saved` is the part of `bytes` that did not cross the uplink.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saving {
     pub name: String,
@@ -194,10 +194,10 @@ pub struct Saving {
     pub bytes_saved: u64,
 }
 
-/// A machine that gets packages here.
+/// The statistics for a machine that downloads through this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Client {
-    /// Its address.
+    /// The client's IP address.
     pub name: String,
     pub requests: u64,
     pub bytes: u64,
@@ -206,10 +206,10 @@ pub struct Client {
     pub last_seen: Timestamp,
 }
 
-/// A machine that was refused.
+/// A client that was refused because its network is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
-    /// Its address.
+    /// The client's IP address.
     pub name: String,
     pub times: u64,
     #[serde(with = "rfc3339")]
@@ -221,16 +221,18 @@ pub struct Member {
     pub name: String,
     pub id: String,
     pub address: String,
-    /// `alive`, `suspect`, `draining` or `dead`.
+    /// The membership state: `alive`, `suspect`, `draining` or `dead`.
     pub state: String,
     pub objects: u64,
     pub bytes: u64,
-    /// 0 is idle, 1 is as busy as it can be.
+    /// The node's load, from 0 (idle) to 1 (fully busy).
     pub load: f64,
-    /// Of a packet from the node that answers, in milliseconds; `None` of itself, and where there is no connection.
+    /// The round-trip time from the reporting node, in milliseconds. It is `None` for the reporting node itself and for
+    /// nodes to which it has no connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_ms: Option<f64>,
-    /// Its latest report; `None` of the node that answers, which says the same of itself elsewhere, and where it sends none.
+    /// The member's latest report, if it has sent one. It is `None` for the reporting node, whose data is in the
+    /// top-level fields of `Status`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<Report>,
 }
@@ -240,29 +242,31 @@ pub struct Cache {
     pub objects: u64,
     pub bytes: u64,
     pub limit_bytes: u64,
-    /// Bytes of what there is of each kind: `distributions`, `images`, `Python`, `OSTree`.
+    /// The cached bytes by kind of content: `distributions`, `images`, `Python` or `OSTree`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shares: BTreeMap<String, u64>,
 }
 
 impl Cache {
-    /// Returns the shares of the room, in words; nothing while all is of one kind.
+    /// Describes how much disk space each kind of content uses, formatting sizes with `bytes`. Returns `None` unless
+    /// there are at least two kinds.
     pub fn shares(&self, bytes: impl Fn(u64) -> String) -> Option<String> {
         let shares = self.shares.iter().map(|(name, size)| format!("{name} {}", bytes(*size)));
         (self.shares.len() > 1).then(|| shares.collect::<Vec<_>>().join(", "))
     }
 }
 
-/// Sums since the node started. Tunnels, passed-on and refused requests are in `requests` only.
+/// Traffic totals since the node started. Tunnelled, passed-through and refused requests count towards `requests`, but
+/// are neither hits nor misses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// All but those for the node's own pages.
+    /// All requests except those for the node's own endpoints.
     pub requests: u64,
-    /// Served from this node or from a download that was under way, confirmed by upstream or not in need of it.
+    /// Requests served from this node's cache, either fresh or revalidated, or from a download already in progress.
     pub hits: u64,
     pub peer_hits: u64,
     pub misses: u64,
-    /// Served unconfirmed, because upstream was unreachable.
+    /// Requests served without revalidation because upstream was unreachable.
     pub stale: u64,
     pub errors: u64,
     pub bytes_to_clients: u64,
@@ -271,7 +275,7 @@ pub struct Traffic {
     pub bytes_from_peers: u64,
     pub bytes_from_upstream: u64,
     pub bytes_to_peers: u64,
-    /// Sent to clients without another download from upstream.
+    /// Bytes sent to clients that did not need an additional download from upstream.
     #[serde(default)]
     pub bytes_saved: u64,
 }
@@ -280,19 +284,20 @@ pub struct Traffic {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Download {
     pub url: String,
-    /// So far.
+    /// The number of bytes received so far.
     pub bytes: u64,
-    /// Of the whole, when it is known.
+    /// The size of the complete file in bytes, if known.
     pub total: Option<u64>,
     pub readers: u64,
-    /// The host or peer it comes from.
+    /// The host or peer that the file is being downloaded from.
     pub source: String,
-    /// Bytes a second since it began.
+    /// The average rate since the download started, in bytes per second.
     pub rate: u64,
 }
 
 impl Download {
-    /// The host or node that it comes from, and in words what that is; [`Self::source`] has the access log's words.
+    /// Returns the host or node that the download comes from, and a human-readable description of its role.
+    /// [`Self::source`] holds the same information as a Squid hierarchy field.
     pub fn origin(&self) -> (&str, &'static str) {
         match self.source.split_once('/') {
             Some(("FIRSTUP_PARENT", proxy)) => (proxy, "parent proxy"),
@@ -306,120 +311,123 @@ impl Download {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Popular {
     pub name: String,
-    /// Decayed count of requests.
+    /// The number of requests for the package, with older requests weighted less.
     pub demand: f64,
-    /// Nodes of the site that have the version that was asked for last; 0 if nobody has asked since the start.
+    /// The number of nodes that have the most recently requested version. It is 0 if the package has not been requested
+    /// since the node started.
     #[serde(default)]
     pub copies: u64,
 }
 
-/// A repository: one that is configured, or one whose metadata has passed through.
+/// A repository that is either configured or known from metadata that clients have requested.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Repo {
-    /// The configured name, else the URL that its packages lie below.
+    /// The configured name, or otherwise the base URL of the repository's packages.
     pub name: String,
     pub upstreams: Vec<String>,
     pub metalink: Option<String>,
-    /// The roots of its metadata.
+    /// The repository's top-level metadata files.
     #[serde(default)]
     pub roots: Vec<Root>,
 }
 
 impl Repo {
-    /// When its newest generation was made.
+    /// Returns when the repository's newest generation was published.
     pub fn made(&self) -> Option<Timestamp> {
         let made = self.roots.iter().filter_map(|root| root.made).max();
         made.map(|seconds| Timestamp(seconds.saturating_mul(1000)))
     }
 
-    /// Whether any list of packages has been read: clients that have it do not ask for it.
+    /// Returns whether the node has parsed any of the repository's package indexes. It may not have, because clients
+    /// that already have an index do not request it.
     pub fn is_read(&self) -> bool {
         self.roots.iter().any(|root| root.lists > 0)
     }
 
-    /// Packages in the lists that have been read.
+    /// Returns the number of packages in the parsed package indexes.
     pub fn packages(&self) -> u64 {
         self.roots.iter().map(|root| root.packages).sum()
     }
 }
 
-/// A root of a repository's metadata (`repomd.xml`, `InRelease`).
+/// A top-level metadata file of a repository, such as `repomd.xml` or `InRelease`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
     pub url: String,
-    /// When its current generation was made, in seconds since 1970, as it says itself.
+    /// The publication time stated in the current generation, in seconds since 1970.
     pub made: Option<u64>,
-    /// Since when it is served here.
+    /// When this node started serving the current generation.
     pub since: Timestamp,
-    /// Files in the lists that have been read.
+    /// The number of files listed in the parsed package indexes.
     pub packages: u64,
-    /// Lists that have been read.
+    /// The number of package indexes that have been parsed.
     pub lists: u64,
-    /// Earlier generations that are remembered.
+    /// The number of earlier generations that the node still remembers.
     pub earlier: u64,
 }
 
-/// The helper's work, done and to do.
+/// The progress of the prefetcher.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Prefetcher {
     pub enabled: bool,
-    /// In words: what it does now, or waits for.
+    /// A human-readable description of what the prefetcher is doing or waiting for.
     pub doing: String,
-    /// Packages it wants to have, and those of them that the site has.
+    /// The number of packages selected for prefetching. `present` counts those that the site already has.
     pub wanted: u64,
     pub present: u64,
     pub bytes_wanted: u64,
     pub bytes_present: u64,
-    /// Packages that could not be had when they were last tried.
+    /// The number of packages whose last download attempt failed.
     pub failed: u64,
-    /// The download under way.
+    /// The download that is in progress.
     pub current: Option<Download>,
-    /// Until all is there at the present rate, if anything is coming.
+    /// The estimated time to finish at the current rate, or `None` if nothing is being downloaded.
     pub seconds_left: Option<u64>,
-    /// Packages that no repository in use has, and the package that needs each.
+    /// Packages that are not in any repository in use, each with the package that requires it.
     pub missing: Vec<String>,
-    /// There is more than fits.
+    /// Whether the selection was truncated because not all packages fit.
     pub is_cut: bool,
-    /// Rounds that have ended since the node started; a round is a look at the metadata and the downloads that follow.
+    /// The number of rounds completed since the node started. A round checks the metadata and then downloads the
+    /// missing packages.
     pub rounds: u64,
 }
 
-/// The traffic through the node; kept over restarts.
+/// Traffic totals that persist across restarts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Kept {
-    /// Since midnight, local time.
+    /// The totals since midnight, local time.
     pub today: Sums,
-    /// Since the node first ran.
+    /// The totals since the node was first started.
     pub total: Sums,
-    /// When `today` began.
+    /// The start of the day that `today` covers.
     pub midnight: Timestamp,
 }
 
-/// Something that failed.
+/// An entry in the list of recent failures.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// When it was last seen.
+    /// When the failure last occurred.
     #[serde(with = "rfc3339")]
     pub at: Timestamp,
-    /// The subject of the request.
+    /// The URL or other resource that was requested.
     pub what: String,
     pub why: String,
-    /// How often it was seen, as far back as it is remembered.
+    /// How often the failure has occurred since it entered the list.
     pub times: u64,
 }
 
-/// Troubles of the node. Degraded nodes go on serving.
+/// The node's current problems. A degraded node continues to serve clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
-    /// Empty when all is well.
+    /// The reasons why the node is degraded. The list is empty if the node is healthy.
     pub degraded: Vec<String>,
-    /// Hosts that are remembered as unreachable, with the reason.
+    /// The upstream hosts that are currently marked as unreachable, each with the reason.
     pub unreachable: Vec<String>,
 }
 
-/// Times as `2026-11-01T09:43:05.123Z`.
+/// Serialises timestamps in RFC 3339 format: `2026-11-01T09:43:05.123Z`.
 mod rfc3339 {
     use serde::de::{Deserialize, Deserializer, Error};
     use serde::ser::Serializer;

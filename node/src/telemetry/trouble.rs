@@ -1,4 +1,5 @@
-//! Recent failures, for people: a short list in which the same trouble stands once. Counting is done elsewhere.
+//! A short list of recent failures for display, in which repeated failures are merged. The fault metrics are counted
+//! separately.
 
 use std::collections::VecDeque;
 
@@ -8,19 +9,19 @@ use super::status::Failure;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
-/// Entries; the oldest make room.
+/// The maximum number of failures in the list. The oldest are dropped first.
 const FAILURES_MAX: usize = 20;
 
-/// Letters of a text in an entry.
+/// The maximum length of each text in an entry, in characters.
 const TEXT_MAX: usize = 300;
 
-/// The latest failures.
+/// The most recent failures, newest first.
 #[derive(Debug, Default)]
 pub(super) struct Troubles(Mutex<VecDeque<Failure>>);
 
 impl Troubles {
-    /// Takes note of a fault. A malformed request is the client's trouble and not kept, nor is what follows the first `?`
-    /// of a URL, which may be a secret.
+    /// Records a fault. Malformed requests are ignored, because they are the client's problem. The query string is
+    /// removed from the URL, because it may contain a secret.
     pub(super) fn note(&self, at: Timestamp, what: &str, fault: &Fault) {
         if matches!(fault.cause, Cause::BadRequest { .. } | Cause::LongUrl { .. }) {
             return;
@@ -34,7 +35,7 @@ impl Troubles {
         failures.truncate(FAILURES_MAX);
     }
 
-    /// The latest first.
+    /// Returns the recorded failures, newest first.
     pub(super) fn latest(&self) -> Vec<Failure> {
         self.0.lock().iter().cloned().collect()
     }

@@ -1,5 +1,7 @@
-//! The file that keeps a history: records of one size, each with a check sum, in fixed places. They are written in place,
-//! so that a minute costs few bytes; a record that a crash has torn fails its check and is as if it had never been.
+//! The on-disk format of the traffic history: fixed-size records at fixed offsets, each with a checksum.
+//!
+//! Records are overwritten in place, so each update writes only a few bytes. A record that was torn by a crash fails
+//! its checksum and is ignored.
 
 use std::fs::OpenOptions;
 use std::io::{self, Read};
@@ -9,13 +11,14 @@ use std::path::Path;
 use super::ring::Slot;
 use super::{History, SUMS, Sums};
 
-/// The totals have two places, which take turns: one of them is always whole.
+/// The number of records that hold the totals. They are written alternately, so one of them is always intact.
 const TOTALS: usize = 2;
 
-/// Start, sums, check.
+/// The size of a record in bytes. A record consists of a start time, the sums and a checksum.
 const RECORD: usize = LAYOUT.record();
 
-/// How records are made. Its name is in every check sum, so that one is not taken for another.
+/// A version of the record format. The name is part of every checksum, so that a record of one version cannot be
+/// mistaken for another.
 struct Layout {
     name: &'static str,
     sums: usize,
@@ -23,7 +26,7 @@ struct Layout {
 
 const LAYOUT: Layout = Layout { name: "imirror history 2", sums: SUMS };
 
-/// Without `bytes_saved`, which was the last to come.
+/// The previous record format, which lacks the final `bytes_saved` field.
 const EARLIER: Layout = Layout { name: "imirror history 1", sums: SUMS - 1 };
 
 impl Layout {
@@ -32,20 +35,22 @@ impl Layout {
     }
 }
 
-/// Some 190 KB on the disk.
+/// The open history file, which takes about 190 KB on disk.
 #[derive(Debug)]
 pub struct File {
     file: std::fs::File,
-    /// Total records written so far; says whose turn it is and which is newer.
+    /// A sequence number for the totals. It selects the record to write next, and identifies the newer one on reading.
     turn: u64,
 }
 
 impl File {
-    /// Opens the file, or makes it (0640), and reads what is sound of it. A new one goes on with what is in the `earlier` one, which a version
-    /// has left that did not know this layout, and would go on with itself.
+    /// Opens or creates the file (mode 0640) and loads its intact records.
+    ///
+    /// If the file is new, the history is imported from `earlier`, the file of the previous format. That file is left
+    /// unchanged, so that an older version can still use it.
     ///
     /// # Errors
-    /// When it cannot be opened or read; the history is empty then.
+    /// Fails if the file cannot be opened or read.
     pub fn open(path: &Path, earlier: &Path) -> io::Result<(Self, History)> {
         let file = OpenOptions::new().create(true).read(true).write(true).truncate(false).mode(0o640).open(path)?;
         let mut bytes = Vec::new();
@@ -60,7 +65,8 @@ impl File {
         Ok((Self { file, turn }, history))
     }
 
-    /// Writes what has changed since the last time. Blocks; nothing is synced, for a lost minute is no loss.
+    /// Writes the changed records. Blocks on the disk, but does not sync, because losing a minute of statistics is
+    /// acceptable.
     pub fn write(&mut self, changes: Changes) -> io::Result<()> {
         self.turn += 1;
         let place = (self.turn % TOTALS as u64) as usize;
@@ -72,7 +78,7 @@ impl File {
     }
 }
 
-/// The changes to write.
+/// The records that have changed since the history was last written.
 #[derive(Debug)]
 pub struct Changes {
     total: Sums,
@@ -97,7 +103,7 @@ fn size(history: &History) -> usize {
     (TOTALS + history.rings.iter().map(super::Ring::len).sum::<usize>()) * RECORD
 }
 
-/// Reads the sound part of the file, and the turn of its newer total.
+/// Decodes the intact records of a file. Returns the sequence number of the newer totals, and the history.
 fn decode(bytes: &[u8], layout: &Layout) -> (u64, History) {
     let mut history = History::default();
     let mut records = bytes.chunks(layout.record()).map(|bytes| record(bytes, layout));
@@ -170,7 +176,7 @@ mod tests {
         assert!(history.take_changes().slots.is_empty());
         let (mut file, mut again) = kept(folder.path());
         assert_eq!((again.total(), again.series(Span::Hour, at)), (sums(30), history.series(Span::Hour, at)));
-        // The counters begin anew.
+        // After a restart, the process's counters start from zero again.
         again.record(Timestamp(at.0 + 10_000), sums(1));
         file.write(again.take_changes()).unwrap();
         assert_eq!(kept(folder.path()).1.total(), sums(31));
@@ -178,7 +184,7 @@ mod tests {
         assert!(len <= size(&history) as u64 && size(&history) < 200_000, "{len}");
     }
 
-    /// As the first version wrote it, by hand.
+    /// The test builds the file byte by byte, in the format that the first version wrote.
     #[test]
     fn what_an_earlier_version_has_counted_goes_on() {
         let folder = tempfile::tempdir().unwrap();
@@ -205,7 +211,7 @@ mod tests {
             assert_eq!(history.since(Timestamp(at.0 - 600_000), at).bytes_saved, 30);
         };
         check(&history);
-        // It is written whole, and the earlier one is left to the earlier version.
+        // The new file receives the complete history, and the old file stays unchanged for the older version.
         new.write(history.take_changes()).unwrap();
         assert!(std::fs::read(folder.path().join("history")).unwrap() == file);
         std::fs::remove_file(folder.path().join("history")).unwrap();
@@ -231,13 +237,13 @@ mod tests {
             assert!(read.hours(now, 9).len() >= 4);
         }
         assert_eq!((seen_without, seen_older), (5, 1), "each record once, and the newer of the totals");
-        // Cut anywhere it is still read.
+        // Decoding a truncated file must not panic.
         for len in [0, 1, RECORD - 1, RECORD, RECORD + 50, whole.len() - 1] {
             decode(&whole[..len], &LAYOUT);
         }
     }
 
-    /// As a file that was written once.
+    /// Returns the contents that the history file would have after its first write.
     fn bytes_of(history: &mut History) -> Vec<u8> {
         let mut bytes = vec![0; size(history)];
         let changes = history.take_changes();

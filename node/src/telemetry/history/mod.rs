@@ -1,5 +1,7 @@
-//! The traffic of this node over the last month, and ever: rings of sums in three widths, fed with the counters every
-//! few seconds. Pure; `file` keeps it. The page's chart and what was saved come from here.
+//! This node's traffic history: all-time totals, and ring buffers that cover up to a month at three resolutions.
+//!
+//! The counters are sampled every few seconds. The web UI's chart and the savings figures are computed from this data.
+//! Only the `file` submodule does I/O.
 
 mod file;
 mod ring;
@@ -15,7 +17,7 @@ pub use file::{Changes, File};
 use ring::Ring;
 pub use site::{Counts, SiteHistory};
 
-/// Sums of what has happened, since the start of the node or within some time.
+/// Traffic totals for some period, such as one interval or the time since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sums {
@@ -26,41 +28,42 @@ pub struct Sums {
     pub bytes_to_clients: u64,
     pub bytes_to_peers: u64,
     pub requests: u64,
-    /// Answered without upstream, or while it was down: from here or from a peer.
+    /// Requests served by this node or a peer without a download from upstream, including stale responses.
     pub hits: u64,
     pub misses: u64,
     pub errors: u64,
-    /// Milliseconds in which upstream sent so much that it says how fast the uplink is.
+    /// Milliseconds during which upstream sent enough data to measure the speed of the uplink.
     pub upstream_busy_ms: u64,
-    /// Sent to clients without another download from upstream.
+    /// Bytes sent to clients that did not need an additional download from upstream.
     pub bytes_saved: u64,
 }
 
-/// Bytes from upstream between two looks; fewer are small answers, for which the uplink was not busy all that time.
+/// The minimum number of bytes from upstream between two samples for the uplink to count as busy. Less traffic consists
+/// of small responses, which leave the uplink idle for most of that time.
 const BUSY_MIN: u64 = 16 << 10;
 
-/// Numbers in [`Sums`].
+/// The number of fields in [`Sums`].
 const SUMS: usize = 12;
 
-/// How far back a series goes, and how finely.
+/// The time range and resolution of a series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Span {
-    /// An hour, every 10 s.
+    /// One hour in intervals of 10 seconds.
     Hour,
-    /// Two days, every 5 minutes.
+    /// Two days in intervals of 5 minutes.
     Days,
-    /// A month of 31 days, every hour.
+    /// 31 days in intervals of one hour.
     Month,
 }
 
-/// Rates of bytes by where they came from, oldest first; `None` where the node did not run.
+/// Transfer rates by source, oldest interval first. A rate is `None` if the node was not running in that interval.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Series {
-    /// Of the first interval, in seconds since 1970.
+    /// The start of the first interval, in seconds since 1970.
     pub start: u64,
-    /// Seconds that an interval is long.
+    /// The length of each interval, in seconds.
     pub step: u64,
-    /// Bytes a second from memory, disk, peers and upstream.
+    /// Bytes per second served from memory. The following fields give the rates from disk, peers and upstream.
     pub memory: Vec<Option<u64>>,
     pub disk: Vec<Option<u64>>,
     pub peers: Vec<Option<u64>>,
@@ -68,7 +71,8 @@ pub struct Series {
 }
 
 impl Series {
-    /// Adds what another node has counted in the same intervals, by its own clock.
+    /// Adds another node's rates to the intervals with the same start times. The two nodes' clocks are assumed to
+    /// agree.
     pub fn add(&mut self, other: &Self) {
         if other.step != self.step || self.step == 0 {
             return;
@@ -89,19 +93,19 @@ impl Series {
     }
 }
 
-/// The total of the time before this node's start, and since.
+/// The traffic history of this node, including earlier runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History {
     rings: [Ring; 3],
     total: Sums,
-    /// The counters when they were last looked at.
+    /// The time and the counter values of the previous sample.
     last: Option<(Timestamp, Sums)>,
 }
 
 impl Span {
     const ALL: [Self; 3] = [Self::Hour, Self::Days, Self::Month];
 
-    /// The span of this name in a URL.
+    /// Parses the name of a span as it appears in a URL.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|span| span.name() == name)
     }
@@ -114,7 +118,7 @@ impl Span {
         }
     }
 
-    /// Seconds of an interval, and how many there are.
+    /// Returns the length of an interval in seconds, and the number of intervals.
     const fn dimensions(self) -> (u64, usize) {
         match self {
             Self::Hour => (10, 360),
@@ -131,11 +135,13 @@ impl Default for History {
 }
 
 impl History {
-    /// Takes note of the counters as they are now; they begin with zero when the node starts. To be called at least every
-    /// 10 s, for what happened in between is told to the interval of `now`.
+    /// Records a sample of the counters, which start from zero when the node starts.
+    ///
+    /// Call this at least every 10 seconds, because all traffic since the previous sample is attributed to the interval
+    /// that contains `now`.
     pub fn record(&mut self, now: Timestamp, counters: Sums) {
         let (before, known) = self.last.unwrap_or((now, Sums::default()));
-        // Of two who look at the same time, the one with the older counters may come last.
+        // When two callers sample concurrently, the one with the older counter values can arrive second.
         let counters = counters.max(&known);
         let mut new = counters.since(&known);
         if new.bytes_from_upstream >= BUSY_MIN {
@@ -148,27 +154,28 @@ impl History {
         }
     }
 
-    /// Everything since this history began.
+    /// Returns the totals since the history was first created.
     pub fn total(&self) -> Sums {
         self.total
     }
 
-    /// Others remember that it was at least so much.
+    /// Raises the totals to at least `total`, which is what other nodes have on record for this node.
     pub fn was_at_least(&mut self, total: &Sums) {
         self.total = self.total.max(total);
     }
 
-    /// Returns the traffic from `since` on, at most two days before `now`, to a precision of 5 minutes.
+    /// Returns the traffic between `since` and `now`, to a precision of 5 minutes. Only the last two days are covered.
     pub fn since(&self, since: Timestamp, now: Timestamp) -> Sums {
         let range = since.unix_seconds()..=now.unix_seconds();
         self.ring(Span::Days).within(range).fold(Sums::default(), |sum, (_, sums)| sum.plus(sums))
     }
 
-    /// The last hour, two days or month, up to and with the interval of `now`.
+    /// Returns the rates for the last hour, two days or month, ending with the interval that contains `now`.
     pub fn series(&self, span: Span, now: Timestamp) -> Series {
         let ring = self.ring(span);
         let (start, sums) = ring.last(now.unix_seconds());
-        // The last interval is not over yet; what is counted looks back some two seconds.
+        // The last interval is incomplete, so divide by its elapsed time. Use at least two seconds, because one sample
+        // covers about that long.
         let begun = (now.unix_seconds() % ring.step).clamp(2, ring.step);
         let seconds = |i: usize| if i + 1 == sums.len() { begun } else { ring.step };
         let rate = |pick: fn(&Sums) -> u64, i: usize, sums: &Option<Sums>| sums.map(|sums| pick(&sums) / seconds(i));
@@ -183,7 +190,7 @@ impl History {
         }
     }
 
-    /// The end of [`History::series`]: the interval of `now` and the one before.
+    /// Returns only the last two intervals of [`History::series`].
     pub fn recent(&self, span: Span, now: Timestamp) -> Series {
         let mut series = self.series(span, now);
         let left_out = series.memory.len().saturating_sub(2);
@@ -194,7 +201,8 @@ impl History {
         series
     }
 
-    /// Sums by the hour, the latest first, for so many hours; hours in which the node did not run are left out.
+    /// Returns hourly totals for the last `hours` hours, newest first. Hours in which the node was not running are
+    /// omitted.
     pub fn hours(&self, now: Timestamp, hours: usize) -> Vec<(Timestamp, Sums)> {
         let first = now.before(Duration::from_secs(3600) * u32::try_from(hours.saturating_sub(1)).unwrap_or(u32::MAX));
         let from = first.unix_seconds() / 3600 * 3600;
@@ -211,13 +219,14 @@ impl History {
 }
 
 impl Sums {
-    /// With what an earlier version took for saved: all that did not cross the uplink meanwhile.
+    /// Fills in a missing `bytes_saved` the way older versions computed it: bytes sent to clients minus bytes received
+    /// from upstream.
     fn with_savings(self) -> Self {
         let saved = self.bytes_to_clients.saturating_sub(self.bytes_from_upstream);
         Self { bytes_saved: if self.bytes_saved == 0 { saved } else { self.bytes_saved }, ..self }
     }
 
-    /// How long the uplink would have been busy with [`Sums::bytes_saved`], at the rate that it had while it was busy.
+    /// Estimates how long it would have taken to download [`Sums::bytes_saved`] at the uplink's measured speed.
     pub fn time_saved(&self) -> Option<Duration> {
         let busy = self.upstream_busy_ms as f64 / 1e3;
         (self.bytes_from_upstream > 0 && busy > 0.0)
@@ -225,18 +234,18 @@ impl Sums {
             .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
     }
 
-    /// The part of the answers, between 0 and 1, for which upstream did not have to send the content; `None` of none.
+    /// Returns the fraction of hits among hits and misses, from 0 to 1, or `None` if there were neither.
     pub fn hit_ratio(&self) -> Option<f64> {
         let all = self.hits + self.misses;
         (all > 0).then(|| self.hits as f64 / all as f64)
     }
 
-    /// The part of the bytes, between 0 and 1, that did not cross the uplink; `None` of none.
+    /// Returns the fraction of the bytes sent to clients that did not cross the uplink, or `None` if nothing was sent.
     pub fn byte_hit_ratio(&self) -> Option<f64> {
         (self.bytes_to_clients > 0).then(|| self.bytes_saved as f64 / self.bytes_to_clients as f64)
     }
 
-    /// Both together.
+    /// Adds two sets of totals, field by field.
     pub fn plus(&self, other: &Self) -> Self {
         self.with(other, u64::saturating_add)
     }
@@ -245,7 +254,7 @@ impl Sums {
         self.with(earlier, u64::saturating_sub)
     }
 
-    /// Each number of the one in which it is greater.
+    /// Returns the field-by-field maximum.
     fn max(&self, other: &Self) -> Self {
         self.with(other, u64::max)
     }
@@ -255,7 +264,7 @@ impl Sums {
         Self::from_numbers(std::array::from_fn(|i| each(a[i], b[i])))
     }
 
-    /// In the order of the file, which is that of the fields.
+    /// Returns the fields in declaration order, which is also their order in the history file.
     fn numbers(&self) -> [u64; SUMS] {
         let s = self;
         [

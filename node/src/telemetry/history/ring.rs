@@ -1,24 +1,25 @@
-//! Sums of equal intervals, the oldest of which make room for the newest. An interval has its place by its time, so
-//! that what lies there from an earlier round is known by its start.
+//! A ring buffer of totals for intervals of equal length, in which new intervals overwrite the oldest. The slot of an
+//! interval is derived from its start time. Each slot stores that time, which identifies data left over from an earlier
+//! cycle.
 
 use std::ops::RangeInclusive;
 
 use super::Sums;
 
-/// One ring. Times are seconds since 1970.
+/// A ring buffer for one resolution. All times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Ring {
-    /// Seconds of an interval.
+    /// The length of each interval, in seconds.
     pub(super) step: u64,
     slots: Box<[Slot]>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Slot {
-    /// Of the interval; 0 when nothing was ever here.
+    /// The start time of the interval, or 0 if the slot has never been used.
     pub(super) start: u64,
     pub(super) sums: Sums,
-    /// Has changed since it was last written.
+    /// Whether the slot has changed since it was last written to the file.
     unwritten: bool,
 }
 
@@ -31,7 +32,7 @@ impl Ring {
         self.slots.len()
     }
 
-    /// Adds to the interval of `now`.
+    /// Adds `sums` to the interval that contains `now`.
     pub(super) fn add(&mut self, now: u64, sums: &Sums) {
         let start = now - now % self.step;
         let place = self.place(start);
@@ -43,7 +44,7 @@ impl Ring {
         slot.unwritten = true;
     }
 
-    /// The intervals that begin within `times`, in no order.
+    /// Returns the intervals that start within `times`, in no particular order.
     pub(super) fn within(&self, times: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &Sums)> {
         self.slots
             .iter()
@@ -51,7 +52,8 @@ impl Ring {
             .map(|slot| (slot.start, &slot.sums))
     }
 
-    /// All intervals up to that of `now`, with the start of the first.
+    /// Returns the start time of the oldest interval, and the totals of all intervals up to the one that contains
+    /// `now`.
     pub(super) fn last(&self, now: u64) -> (u64, Vec<Option<Sums>>) {
         let end = now - now % self.step;
         let first = end.saturating_sub(self.step * (self.slots.len() as u64 - 1));
@@ -60,14 +62,15 @@ impl Ring {
         (first, sums.collect())
     }
 
-    /// Puts back an interval that was kept, perhaps `elsewhere`. One that has another place, as after a change of the dimensions, is left out.
+    /// Restores an interval that was read from disk. Set `elsewhere` if it came from another file and must be written
+    /// again. The interval is ignored if it does not belong in slot `place`, for example after the ring was resized.
     pub(super) fn restore(&mut self, place: usize, start: u64, sums: Sums, elsewhere: bool) {
         if start > 0 && start.is_multiple_of(self.step) && place < self.slots.len() && self.place(start) == place {
             self.slots[place] = Slot { start, sums, unwritten: elsewhere };
         }
     }
 
-    /// The intervals that have changed since this was last asked, with their places.
+    /// Returns the slots that have changed since the previous call, with their indexes.
     pub(super) fn take_unwritten(&mut self) -> impl Iterator<Item = (usize, Slot)> {
         self.slots
             .iter_mut()
@@ -76,7 +79,7 @@ impl Ring {
     }
 
     fn place(&self, start: u64) -> usize {
-        // The remainder is below a `usize`.
+        // The remainder is less than the number of slots, so it fits in a `usize`.
         (start / self.step % self.slots.len() as u64) as usize
     }
 }

@@ -1,6 +1,8 @@
-//! Counts of every node of the site, also of those that have gone: of each node those that it has told last. Counts only grow, so two
-//! tables are joined by the greater of each number, in any order and any number of times (a grow-only counter for each node). Pure; the
-//! daemon keeps it in a file, and nodes tell each other theirs.
+//! The latest known traffic totals of every node in the site, including nodes that have left.
+//!
+//! Each node's totals are a grow-only counter. Two tables are merged by taking the maximum of each value, so merges can
+//! happen in any order and can be repeated. This module does no I/O: the daemon saves the table and exchanges it with
+//! peers.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -12,28 +14,29 @@ use super::Sums;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::Kept;
 
-/// Nodes in a table. More are what somebody makes up.
+/// The maximum number of nodes in the table. It protects against a peer that reports invented nodes.
 const NODES_MAX: usize = 1024;
 
-/// Days that begin within so long of each other are the same one: nodes may be in several time zones.
+/// Two days count as the same if they start less than this far apart, because nodes can be in different time zones.
 const SAME_DAY: Duration = Duration::from_secs(12 * 3600);
 
-/// By the node's id.
+/// Traffic totals by node ID.
 pub type Counts = BTreeMap<String, Kept>;
 
-/// The table of this node.
+/// This node's copy of the site's traffic totals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SiteHistory {
     site: String,
     own: String,
-    /// Counted by this node when it was given another identity, as the copy of a machine is: the site has that under the former one.
+    /// This node's totals when its identity last changed, as happens when a machine is cloned. The site already counts
+    /// this traffic under the former ID.
     before: Kept,
     nodes: Counts,
 }
 
 impl Kept {
-    /// Two states of the same node's counts become the later one.
+    /// Merges two snapshots of the same node's totals, keeping the more recent values.
     fn join(&mut self, other: &Self) {
         self.total = self.total.max(&other.total);
         match self.midnight.cmp(&other.midnight) {
@@ -43,7 +46,7 @@ impl Kept {
         }
     }
 
-    /// Counted after `earlier`.
+    /// Returns the traffic that was counted after the snapshot `earlier`.
     fn since(&self, earlier: &Self) -> Self {
         let today = if self.midnight == earlier.midnight { self.today.since(&earlier.today) } else { self.today };
         Self { total: self.total.since(&earlier.total), today, midnight: self.midnight }
@@ -51,7 +54,8 @@ impl Kept {
 }
 
 impl SiteHistory {
-    /// Goes on with what an earlier run has kept; `counted` by this node so far.
+    /// Resumes from the table that an earlier run saved. `counted` holds this node's totals so far. The table is
+    /// discarded if the node now belongs to a different site.
     pub fn resumed(mut self, site: String, own: String, counted: &Kept) -> Self {
         if self.site != site {
             return Self { site, own, ..Self::default() };
@@ -65,40 +69,41 @@ impl SiteHistory {
         self
     }
 
-    /// This node's counts as it tells them to others, when it has `counted` so much.
+    /// Returns the totals to report to peers, which are `counted` minus the traffic under a former identity.
     pub fn own(&self, counted: &Kept) -> Kept {
         counted.since(&self.before)
     }
 
-    /// This node has counted so much.
+    /// Updates this node's own entry from its current totals.
     pub fn count(&mut self, counted: &Kept, now: Timestamp) {
         let (node, own) = (self.own.clone(), self.own(counted));
         self.learn(&node, own, now);
     }
 
-    /// The least that this node has counted, as others remember it: its own file may be lost or older.
+    /// Returns a lower bound for this node's totals, based on what peers have on record. This restores the totals if
+    /// the node's own history file is lost or outdated.
     pub fn own_total(&self) -> Sums {
         self.nodes.get(&self.own).map_or_else(Sums::default, |known| known.total.plus(&self.before.total))
     }
 
-    /// Takes in what a node has counted, as itself or another one says.
+    /// Merges the totals of `node`, whether that node or another one reported them.
     pub fn learn(&mut self, node: &str, told: Kept, now: Timestamp) {
         if !self.nodes.contains_key(node) && self.nodes.len() >= NODES_MAX {
             return;
         }
         let told = told.by_this_version(now);
-        // A clock that is ahead would make all later days look old.
+        // Ignore daily totals from a clock that is ahead, because they would take precedence over all later days.
         let is_ahead = told.midnight > now && told.midnight.since(now) > SAME_DAY;
         let told = if is_ahead { Kept { total: told.total, ..Kept::default() } } else { told };
         self.nodes.entry(node.to_owned()).or_default().join(&told);
     }
 
-    /// All that is known, for others.
+    /// Returns the totals of all known nodes, to be sent to peers.
     pub fn counts(&self) -> &Counts {
         &self.nodes
     }
 
-    /// The sums of all nodes on the day that began at `midnight`, and ever.
+    /// Sums the totals of all nodes, both for the day that began at `midnight` and for all time.
     pub fn of_site(&self, midnight: Timestamp) -> Kept {
         let is_today = |kept: &Kept| kept.midnight.since(midnight).max(midnight.since(kept.midnight)) < SAME_DAY;
         let sum = |sum: Kept, kept: &Kept| Kept {
@@ -111,7 +116,7 @@ impl SiteHistory {
 }
 
 impl Kept {
-    /// An earlier version tells neither its midnight nor what was saved.
+    /// Fills in `midnight` and `bytes_saved`, which older versions do not report.
     fn by_this_version(self, now: Timestamp) -> Self {
         if self.midnight != Timestamp::default() {
             return self;
@@ -133,7 +138,7 @@ mod tests {
         Sums { bytes_saved: bytes, ..Sums::default() }
     }
 
-    /// A node in virtual time. What it has counted and knows is on its disk once somebody has seen it, or a while later.
+    /// A simulated node. Its state is saved to disk when somebody views its totals or when it shuts down cleanly.
     #[derive(Clone, Default)]
     struct Node {
         id: String,
@@ -141,7 +146,7 @@ mod tests {
         known: SiteHistory,
         on_disk: (Kept, SiteHistory),
         is_up: bool,
-        /// The greatest total that somebody has seen here.
+        /// The highest site total that this node has displayed.
         seen: u64,
     }
 
@@ -174,19 +179,19 @@ mod tests {
 
     #[derive(Debug, Clone)]
     enum Step {
-        /// A client of this node gets so much that is stored.
+        /// The node serves this many bytes from its cache.
         Serve(usize, u32),
-        /// Somebody opens the page of this node: it asks all others.
+        /// Somebody opens the node's web UI, which makes the node query all of its peers.
         Look(usize),
-        /// Two nodes tell each other what they know.
+        /// Two nodes exchange their tables.
         Meet(usize, usize),
         Kill(usize),
-        /// In order: it tells the others first.
+        /// The node shuts down cleanly, after sending its totals to its peers.
         Stop(usize),
         Start(usize),
-        /// Its key is removed while it is down: it is another node from now on.
+        /// The node's key is deleted while it is down, so it restarts with a new identity.
         Rename(usize),
-        /// All but its key is lost while it is down.
+        /// The node loses all data except its key while it is down.
         Forget(usize),
         Hours(u64),
     }
@@ -263,7 +268,8 @@ mod tests {
                     _ => {}
                 }
             }
-            // When all have come back and met, all say the same, which is all there was unless a disk has lost something.
+            // Once all nodes are up and have exchanged tables, they must agree. The total must be exact unless a node
+            // lost data.
             (0..4).filter(|i| !nodes[*i].is_up).collect::<Vec<_>>().into_iter().for_each(|i| nodes[i].start(now));
             for _ in 0..2 {
                 (0..4).for_each(|a| (0..4).for_each(|b| exchange(&mut nodes, a, b, now)));

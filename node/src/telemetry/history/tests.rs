@@ -3,7 +3,7 @@ use proptest::prelude::*;
 
 const DAY: u64 = 86_400_000;
 
-/// Noon of some day, in milliseconds.
+/// Noon on an arbitrary day, in milliseconds since 1970.
 const NOON: u64 = 1_793_534_400_000;
 
 fn upstream(bytes: u64) -> Sums {
@@ -14,7 +14,7 @@ fn upstream(bytes: u64) -> Sums {
 fn a_month_of_counting_comes_out_in_all_widths() {
     let mut history = History::default();
     let (mut at, mut counted) = (NOON, 0);
-    // 1,000 bytes a second, looked at every ten seconds, for forty days.
+    // Simulate 1,000 bytes per second for forty days, sampled every ten seconds.
     while at <= NOON + 40 * DAY {
         history.record(Timestamp(at), upstream(counted));
         at += 10_000;
@@ -48,7 +48,7 @@ fn a_gap_is_no_zero_and_an_old_round_is_no_news() {
     let recent = history.recent(Span::Hour, Timestamp(NOON + 30_000));
     assert_eq!((recent.start, recent.upstream), (NOON / 1000 + 20, vec![None, Some(15)]));
     assert_eq!(series.upstream[355], None, "before the start");
-    // An hour later the same places are asked for.
+    // An hour later the query maps to the same slots, whose contents have now expired.
     let later = history.series(Span::Hour, Timestamp(NOON + 30_000 + 3_600_000));
     assert!(later.upstream.iter().all(Option::is_none));
 }
@@ -57,7 +57,7 @@ fn a_gap_is_no_zero_and_an_old_round_is_no_news() {
 fn saved_is_what_did_not_cross_the_uplink() {
     let mut history = History::default();
     history.record(Timestamp(NOON), Sums::default());
-    // Two seconds of download, then two of hits.
+    // Two seconds of downloading are followed by two seconds of cache hits.
     history.record(Timestamp(NOON + 2000), Sums { hits: 0, misses: 1, ..upstream(1_000_000) });
     let end = Sums { bytes_to_clients: 9_000_000, bytes_saved: 8_000_000, hits: 3, misses: 1, ..upstream(1_000_000) };
     history.record(Timestamp(NOON + 4000), end);
@@ -78,7 +78,7 @@ fn a_small_answer_says_nothing_about_the_uplink() {
     let small = Sums { bytes_from_upstream, bytes_to_clients, bytes_saved, ..Sums::default() };
     history.record(Timestamp(NOON + 2000), small);
     assert_eq!(history.total().time_saved(), None);
-    // Nor does it make a download look slow.
+    // The earlier small response must not lower the speed that is measured for a large download.
     let both = Sums { bytes_from_upstream: 10_000_477, ..small };
     history.record(Timestamp(NOON + 4000), both);
     assert_eq!(history.total().time_saved().map(|time| time.as_secs()), Some(3), "20 MB at 5 MB a second");
@@ -102,7 +102,7 @@ fn spans_have_names() {
 }
 
 proptest! {
-    /// For any times, nothing is counted twice and nothing is lost from the total.
+    /// Whenever the samples are taken, no traffic is lost or counted twice.
     #[test]
     fn sums_are_those_of_the_counters(steps in prop::collection::vec((0u64..100_000, 0u64..1000), 1..100)) {
         let mut history = History::default();
@@ -113,7 +113,7 @@ proptest! {
             history.record(Timestamp(at), upstream(counted));
         }
         prop_assert_eq!(history.total().bytes_from_upstream, counted);
-        // A hundred steps are less than two days.
+        // A hundred steps span less than two days, so `since` covers all of them.
         prop_assert_eq!(history.since(Timestamp(NOON - 300_000), Timestamp(at)).bytes_from_upstream, counted);
     }
 }
@@ -137,7 +137,7 @@ fn what_nodes_have_counted_adds_up_by_the_clock() {
     assert_eq!(sum(series(1000, [Some(5), Some(6), Some(7)])), (1000, vec![Some(6), Some(6), Some(u64::MAX)]));
     assert_eq!(sum(series(1010, [Some(5), None, Some(7)])), (1000, vec![Some(1), Some(5), Some(u64::MAX)]));
     assert_eq!(sum(series(980, [Some(5), Some(6), Some(7)])), (1000, vec![Some(8), None, Some(u64::MAX)]));
-    // Another's clock, or what no node of ours says.
+    // A series from a node with a wrong clock, or with an invalid step, is ignored.
     for other in [series(0, [Some(5); 3]), series(u64::MAX, [Some(5); 3]), Series { step: 0, ..own.clone() }] {
         assert_eq!(sum(other), (1000, own.disk.clone()));
     }

@@ -1,142 +1,143 @@
-//! Answers to single commands, as JSON; the names are a public contract, too.
+//! The JSON output of individual subcommands. The field names are a stable public interface.
 
 use serde::{Deserialize, Serialize};
 
 use super::Download;
 use crate::os::clock::Timestamp;
 
-/// The answer of `imirror lookup` about a URL.
+/// The result of `imirror lookup` for one URL.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Lookup {
-    /// As it was asked for, in canonical form.
+    /// The requested URL in canonical form.
     pub url: String,
-    /// Its name in the index, when that differs.
+    /// The cache key, if it differs from the URL.
     pub key: String,
-    /// `package`, `immutable-metadata`, `mutable-metadata` or `other`.
+    /// The kind of content: `package`, `immutable-metadata`, `mutable-metadata` or `other`.
     pub class: String,
     pub stored: Option<StoredObject>,
-    /// Other nodes that have it.
+    /// The number of other nodes that have the file.
     #[serde(default)]
     pub copies_elsewhere: u64,
-    /// Names of other nodes that have it and can be asked, the best first.
+    /// The names of the reachable peers that have the file, best source first.
     #[serde(default)]
     pub nodes: Vec<String>,
-    /// The download that would be joined.
+    /// The download in progress that a request would join.
     pub download: Option<Download>,
-    /// The answer that a request for it would get now, and why.
+    /// A description of how a request for the URL would be served now, and why.
     pub would: String,
-    /// The servers that would be asked, in order.
+    /// The upstream servers that would be tried, in order.
     pub sources: Vec<String>,
-    /// The repositories' promise about it, if any has one.
+    /// The information about the file in repository metadata, if any repository lists it.
     #[serde(default)]
     pub said: Option<Said>,
-    /// Requests for the name of the package in the whole site; those of a month ago count half.
+    /// The number of requests for this package name across the site. The count decays with a half-life of one month.
     #[serde(default)]
     pub popularity: Option<f64>,
 }
 
-/// A promise of a repository's metadata about a file.
+/// The expected checksum of a file according to repository metadata, and the generation that it comes from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Said {
-    /// The root of the metadata; empty when it names it no more.
+    /// The URL of the top-level metadata. It is empty if the metadata no longer lists the file.
     pub root: String,
-    /// `current`, `earlier`, or `superseded`: it has others instead.
+    /// The generation that lists the file: `current` or `earlier`. The value `superseded` means that the repository has
+    /// replaced the file.
     pub generation: String,
-    /// `ALGORITHM:HEX`.
+    /// The expected digest, as `ALGORITHM:HEX`.
     pub digest: Option<String>,
-    /// Whether what is stored is that; `None` where nothing is stored or no digest is named.
+    /// Whether the cached file matches the digest. It is `None` if the file is not cached or no digest is listed.
     pub verified: Option<bool>,
 }
 
 /// An object in this node's store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoredObject {
-    /// BLAKE3 of the content, in hexadecimal.
+    /// The BLAKE3 hash of the content, in hexadecimal.
     pub object: String,
     pub bytes: u64,
     #[serde(with = "super::rfc3339")]
     pub stored_at: Timestamp,
-    /// When upstream last confirmed it.
+    /// When the object was last revalidated with upstream.
     #[serde(with = "super::rfc3339")]
     pub confirmed_at: Timestamp,
     pub in_memory: bool,
-    /// The digest that a repository names for it, `ALGORITHM:HEX`.
+    /// The digest that repository metadata lists for the object, as `ALGORITHM:HEX`.
     pub digest: Option<String>,
 }
 
-/// How far `imirror verify` has come, and at the end what it found.
+/// The progress of `imirror verify`, and its result once it has finished.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verify {
     pub objects: u64,
     pub objects_total: u64,
     pub bytes: u64,
-    /// Objects that were damaged or missing and have been dropped.
+    /// The number of objects that were removed because they were corrupt or missing.
     pub dropped: u64,
     pub finished: bool,
-    /// It ended early; the node's log says why.
+    /// Whether the verification was aborted. The reason is in the node's log.
     pub failed: bool,
 }
 
 /// The result of `imirror purge`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Purged {
-    /// Objects forgotten, at all nodes together.
+    /// The number of objects purged, summed over all nodes.
     pub forgotten: u64,
-    /// Of those, at the node that was asked.
+    /// The number of objects purged on the node that received the command.
     pub here: u64,
-    /// Nodes that had any, this one among them.
+    /// The number of nodes that had matching objects, including this node.
     pub nodes: u64,
-    /// Names of nodes that have not answered in five seconds: they are told again when they are met again.
+    /// The names of the nodes that did not respond within five seconds. They receive the purge when they reconnect.
     pub unanswered: Vec<String>,
 }
 
-/// How far `imirror drain` has come.
+/// The progress of `imirror drain`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
-    /// Objects looked at, of those that there were at the beginning.
+    /// The number of objects checked so far. `objects_total` is the number that were cached when the drain started.
     pub objects: u64,
     pub objects_total: u64,
-    /// Those that no other node had, and one has now.
+    /// The number of objects that only this node had and that have been copied to a peer.
     pub handed: u64,
-    /// Those that no other node has or takes.
+    /// The number of objects that only this node has and that no peer accepted.
     pub left: u64,
     pub finished: bool,
 }
 
-/// A package that the helper wants to have.
+/// A package that is selected for prefetching.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Prefetch {
-    /// With its architecture: `vlc:amd64`.
+    /// The package name with its architecture, such as `vlc:amd64`.
     pub name: String,
     pub version: String,
     pub bytes: u64,
     pub url: String,
-    /// `popular`, `listed` or `needed`.
+    /// Why the package was selected: `popular`, `listed` or `needed`.
     pub why: String,
-    /// `present`, `waiting`, `fetching` or `failed`.
+    /// The download state: `present`, `waiting`, `fetching` or `failed`.
     pub state: String,
-    /// Why it could not be had.
+    /// The reason why the download failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// The result of an import of files.
+/// The progress and result of importing local files into the cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Import {
-    /// Files that have been looked at, of so many.
+    /// The number of files checked so far, out of `files_total`.
     pub files: u64,
     pub files_total: u64,
-    /// Stored now.
+    /// The number of files that this import added to the cache.
     pub imported: u64,
     pub bytes: u64,
-    /// Here already.
+    /// The number of files that were already cached.
     pub known: u64,
-    /// Named by no repository in use: nobody can say what they have to be.
+    /// The number of files that cannot be verified because no repository in use lists them.
     pub unknown: u64,
-    /// Not what the repository says, or not readable; the first of them.
+    /// The first few files that were unreadable or did not match the repository metadata.
     pub refused: Vec<String>,
     pub refused_total: u64,
     pub finished: bool,
-    /// Why there was nothing to be looked at.
+    /// The reason why the import could not check any files.
     pub error: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The whole site in the status of one node: what the others tell it, and the sums of all.
+//! The site-wide part of a node's status: the reports received from peers, and views that combine all nodes.
 
 use std::collections::BTreeMap;
 
@@ -6,38 +6,38 @@ use serde::{Deserialize, Serialize};
 
 use super::{Cache, Client, Download, Failure, Health, Kept, Prefetcher, Refused, Repo, Site, Status};
 
-/// A node's report for the others, for people to see.
+/// The summary of a node's status that it sends to its peers for display.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
     #[serde(rename = "flights")]
     pub downloads: Vec<Download>,
     pub history: Kept,
-    /// As the node counts it itself; earlier versions do not tell it.
+    /// The cache usage as measured by the node itself. Older versions do not send it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<Cache>,
-    /// The latest first.
+    /// Recent failures, newest first.
     pub errors: Vec<Failure>,
     pub repos: Vec<Repo>,
     pub helper: Prefetcher,
-    /// As of [`Health::degraded`].
+    /// A copy of the node's [`Health::degraded`].
     pub degraded: Vec<String>,
     pub clients: Vec<Client>,
     pub refused: Vec<Refused>,
 }
 
-/// The answer to `imirror clients`.
+/// The output of `imirror clients`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Clients {
-    /// Clients of any node, the last in front.
+    /// The clients of all nodes, most recently seen first.
     pub clients: Vec<ClientOfSite>,
-    /// Clients that the answering node has refused.
+    /// The clients that the queried node has refused.
     pub refused: Vec<Refused>,
-    /// The line of its configuration that would permit them.
+    /// The configuration line that would allow the refused clients.
     pub permit: String,
 }
 
-/// A client, and the node that it has asked last.
+/// A client, together with the node that it used most recently.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClientOfSite {
     #[serde(flatten)]
@@ -53,11 +53,11 @@ impl From<Status> for Clients {
     }
 }
 
-/// Downloads in progress, repositories and clients that one node tells another of.
+/// The maximum number of downloads, repositories or clients in each list of a `Report`.
 const TOLD_MAX: usize = 100;
 
 impl Report {
-    /// Returns the report of the node of this status.
+    /// Builds a node's report from its status and health.
     pub fn of(status: Status, health: Health) -> Self {
         let Status { mut downloads, history, errors, mut repos, helper, cache, mut clients, mut refused, .. } = status;
         downloads.truncate(TOLD_MAX);
@@ -70,7 +70,7 @@ impl Report {
 }
 
 impl Site {
-    /// In words, which other sites are on this network.
+    /// Returns one message for each other site that has been discovered on this network.
     pub fn other_sites(&self) -> Vec<String> {
         let mut sites: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for neighbour in &self.neighbours {
@@ -88,21 +88,21 @@ impl Site {
     }
 }
 
-/// The whole site, as far as its nodes have told.
+/// Site-wide views, which combine this node's status with the reports received from its peers.
 impl Status {
-    /// Is there anybody else, or was there lately?
+    /// Returns whether the site has other nodes, counting those that disappeared recently.
     pub fn has_others(&self) -> bool {
         self.site.nodes.len() + self.site.gone.len() > 1
     }
 
-    /// Downloads in progress, each with the node that makes it; this node's first.
+    /// Returns the downloads in progress, each with the name of its node. This node's downloads come first.
     pub fn downloads_of_site(&self) -> Vec<(&str, &Download)> {
         let own = self.downloads.iter().map(|download| (self.node.name.as_str(), download));
         own.chain(self.reports().flat_map(|(name, it)| it.downloads.iter().map(move |download| (name, download))))
             .collect()
     }
 
-    /// Returns the failures, each with its node; the latest first.
+    /// Returns the recent failures of all nodes, each with the name of its node, newest first.
     pub fn errors_of_site(&self) -> Vec<(&str, &Failure)> {
         let own = self.errors.iter().map(|failure| (self.node.name.as_str(), failure));
         let others = self.reports().flat_map(|(name, it)| it.errors.iter().map(move |failure| (name, failure)));
@@ -111,7 +111,8 @@ impl Status {
         all
     }
 
-    /// All repositories, each as the node tells it that has its newest generation; this node's come first.
+    /// Returns all repositories, starting with this node's. If several nodes know a repository, the entry with the
+    /// newest generation is used.
     pub fn repos_of_site(&self) -> Vec<&Repo> {
         let mut all: Vec<&Repo> = self.repos.iter().collect();
         for repo in self.reports().flat_map(|(_, report)| &report.repos) {
@@ -124,7 +125,7 @@ impl Status {
         all
     }
 
-    /// Clients of any node, each once, with the node that it has asked last; the last in front.
+    /// Returns each client with its totals over all nodes and the node that it used last, most recently seen first.
     pub fn clients_of_site(&self) -> Vec<(&str, Client)> {
         let own = self.clients.iter().map(|client| (self.node.name.as_str(), client));
         let others = self.reports().flat_map(|(name, it)| it.clients.iter().map(move |client| (name, client)));
@@ -146,20 +147,20 @@ impl Status {
         all
     }
 
-    /// Refused clients, each with the node that did it.
+    /// Returns the refused clients, each with the name of the node that refused it.
     pub fn refused_of_site(&self) -> Vec<(&str, &Refused)> {
         let own = self.refused.iter().map(|refused| (self.node.name.as_str(), refused));
         own.chain(self.reports().flat_map(|(name, it)| it.refused.iter().map(move |refused| (name, refused)))).collect()
     }
 
-    /// The helpers that have something to do, each with its node.
+    /// Returns the prefetchers that are enabled or have packages selected, each with the name of its node.
     pub fn prefetching_of_site(&self) -> Vec<(&str, &Prefetcher)> {
         let others = self.reports().map(|(name, report)| (name, &report.helper));
         let all = std::iter::once((self.node.name.as_str(), &self.helper)).chain(others);
         all.filter(|(_, helper)| helper.enabled || helper.wanted > 0).collect()
     }
 
-    /// Returns the troubles of other nodes, each with its name.
+    /// Returns the reasons why peers are degraded, each with the name of the peer.
     pub fn others_degraded(&self) -> Vec<(&str, &str)> {
         self.reports().flat_map(|(name, it)| it.degraded.iter().map(move |why| (name, why.as_str()))).collect()
     }

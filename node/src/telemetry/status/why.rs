@@ -1,5 +1,5 @@
-//! The answer to `imirror why`: who has a file, where it came from, for whom, and why it was not stored or an old version was sent. In words,
-//! too: the command line and the page say the same.
+//! The result of `imirror why`: which nodes have a file, where it came from, who requested it, and why it was not
+//! cached or was served stale. The text is generated here too, so that the command line and the web UI match.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,50 +7,50 @@ use super::{Lookup, rfc3339};
 use crate::os::clock::Timestamp;
 use crate::telemetry::Outcome;
 
-/// Lines of requests, and of reasons.
+/// The maximum number of requests to display for a file. The same limit applies to log events.
 const LINES_MAX: usize = 5;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Why {
-    /// As it was asked for.
+    /// The name that the user searched for.
     pub name: String,
-    /// The files of this name, the one that was asked for last in front.
+    /// The matching files, most recently requested first.
     pub found: Vec<Found>,
-    /// Further files of this name.
+    /// The number of additional matching files that are not listed.
     pub more: u64,
 }
 
-/// One file, with all that is known of it.
+/// A matching file with its current state and its history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Found {
     #[serde(flatten)]
     pub now: Lookup,
-    /// The latest first.
+    /// Past requests for the file, newest first.
     pub requests: Vec<Request>,
-    /// The latest first.
+    /// Log events about the file, newest first.
     pub reasons: Vec<Reason>,
 }
 
-/// A request as the access log remembers it.
+/// A past request, as read from the access log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     #[serde(with = "rfc3339")]
     pub at: Timestamp,
-    /// Empty for who may not know it.
+    /// The client's address. It is empty if the viewer is not allowed to see it.
     pub client: String,
     pub url: String,
     pub status: u16,
     pub bytes: u64,
-    /// Not in every format of the log.
+    /// The outcome, or `None` if the log format does not record it.
     pub outcome: Option<Outcome>,
-    /// The server or node that sent it.
+    /// The upstream server or peer that supplied the file.
     pub from: Option<String>,
-    /// The node that was asked, if it is another one.
+    /// The node that handled the request, if it was not this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-/// Something that the log has said of a URL.
+/// A log event about a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
     #[serde(with = "rfc3339")]
@@ -60,7 +60,7 @@ pub struct Reason {
 }
 
 impl Why {
-    /// Without the addresses of clients: what others install is nobody's business.
+    /// Removes the client addresses, because the packages that a machine installs are private information.
     pub fn without_clients(mut self) -> Self {
         self.found.iter_mut().flat_map(|found| &mut found.requests).for_each(|request| request.client.clear());
         self
@@ -68,7 +68,7 @@ impl Why {
 }
 
 impl Request {
-    /// The way of the answer, in words.
+    /// Returns a human-readable description of how the request was served.
     fn answer(&self) -> String {
         match (self.outcome, &self.node) {
             (None, _) => format!("status {}", self.status),
@@ -83,13 +83,14 @@ impl Request {
 }
 
 impl Found {
-    /// The name of the file.
+    /// Returns the file name, which is the last segment of the URL's path.
     pub fn file(&self) -> &str {
         let url = self.now.url.split('?').next().unwrap_or_default();
         url.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or(url)
     }
 
-    /// Everything in words, each line with a word in front that may be empty. `ago` says how long ago something was, `bytes` how much.
+    /// Describes the file as pairs of a label and a line of text. Continuation lines have an empty label. `ago` formats
+    /// timestamps and `bytes` formats sizes.
     pub fn lines(
         &self,
         ago: impl Fn(Timestamp) -> String,
