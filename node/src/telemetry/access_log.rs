@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_many_threads_arrive_whole() {
+    fn lines_from_concurrent_threads_are_not_interleaved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("access.log");
         let log = AccessLog::open(config::AccessLog::Squid, &path).unwrap().unwrap();
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_file_is_let_go_on_reopen_and_the_end_is_written_on_drop() {
+    fn reopen_starts_a_new_file_and_drop_flushes() {
         let dir = tempfile::tempdir().unwrap();
         let (path, moved) = (dir.path().join("access.log"), dir.path().join("moved"));
         let log = AccessLog::open(config::AccessLog::Json, &path).unwrap().unwrap();
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_lines_and_says_so() {
+    fn full_queue_drops_and_counts_lines() {
         let log =
             AccessLog { form: config::AccessLog::Squid, path: PathBuf::new(), shared: Arc::default(), writer: None };
         let url = format!("http://example.org/{}", "x".repeat(3000));
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_refuses_is_counted() {
+    fn failed_writes_count_as_dropped_lines() {
         let log = AccessLog::open(config::AccessLog::Squid, Path::new("/dev/full")).unwrap().unwrap();
         (0..3).for_each(|_| log.write(&record("http://example.org/")));
         log.flush();
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_file_makes_room() {
+    fn oversized_file_is_rotated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("access.log");
         let mut output = Output::open(path.clone()).unwrap();
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn off_opens_nothing() {
+    fn disabled_log_opens_no_file() {
         let nowhere = Path::new("/nonexistent/access.log");
         assert!(AccessLog::open(config::AccessLog::Off, nowhere).unwrap().is_none());
         let fault = AccessLog::open(config::AccessLog::Squid, nowhere).unwrap_err();

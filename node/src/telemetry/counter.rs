@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_lost_between_threads() {
+    fn concurrent_increments_are_all_counted() {
         let (total, pairs) = (Counter::new("a_total", "A."), Counter::<2>::labelled("b_total", "B.", |_| vec![]));
         std::thread::scope(|scope| {
             for _ in 0..20 {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_metric_is_exported_before_anything_has_happened() {
+    fn series_are_exported_as_zero_before_the_first_event() {
         let labels = |place| vec![("kind", ["x", "y"][place])];
         let counter = Counter::<2>::labelled("b_total", "B.", labels);
         let words = WordCounter::new("c_total", "C.", "cause", &["corrupt"]);

@@ -115,7 +115,7 @@ mod tests {
     use crate::telemetry::{Origin, Subject};
 
     #[test]
-    fn every_sample_stands_under_its_family() {
+    fn every_sample_follows_its_family_header() {
         let telemetry = Telemetry::new(None);
         telemetry.sent(Subject::Package, Some(Origin::Memory), 7);
         telemetry.received_from_upstream(9);

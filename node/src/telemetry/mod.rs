@@ -380,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn traffic_adds_up() {
+    fn traffic_totals_match_the_recorded_events() {
         let telemetry = Telemetry::new(None);
         for outcome in Outcome::ALL {
             telemetry.ended(outcome, Subject::Package, false, None);

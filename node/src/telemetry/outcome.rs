@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_places_and_words_are_the_serialised_ones() {
+    fn discriminants_match_indexes_and_names_match_serde() {
         for (place, outcome) in Outcome::ALL.into_iter().enumerate() {
             assert_eq!(outcome as usize, place);
             assert_eq!(serde_json::to_string(&outcome).unwrap(), format!("\"{}\"", outcome.word()));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn analysers_see_a_hit_where_no_upstream_byte_was_paid_for() {
+    fn hits_get_squid_codes_that_log_analysers_count_as_hits() {
         for outcome in Outcome::ALL.into_iter().filter(|o| o.is_hit()) {
             let code = outcome.squid_code(200);
             assert!(code.contains("HIT") || code.contains("UNMODIFIED"), "{code}");
@@ -232,13 +232,13 @@ mod tests {
 
     /// A forwarded request must not also be reported as a hit (RFC 9211 2.2).
     #[test]
-    fn a_request_is_forwarded_or_a_hit() {
+    fn cache_status_never_has_both_hit_and_fwd() {
         let both = |status: &str| status.contains("hit") && status.contains("fwd=");
         assert_eq!(Outcome::ALL.iter().find(|outcome| both(outcome.cache_status())), None);
     }
 
     #[test]
-    fn hierarchy_codes() {
+    fn hierarchy_is_formatted_as_in_squid() {
         let mapped: IpAddr = "::ffff:192.0.2.1".parse().unwrap();
         assert_eq!(Hierarchy::Direct(mapped).to_string(), "HIER_DIRECT/192.0.2.1");
         assert_eq!(Hierarchy::Parent("squid").to_string(), "FIRSTUP_PARENT/squid");

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_that_is_written_is_read_again() {
+    fn lines_of_every_format_can_be_parsed_back() {
         let outcomes =
             [Outcome::MemoryHit, Outcome::Hit, Outcome::Miss, Outcome::Collapsed, Outcome::Stale, Outcome::Error];
         for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_come_first_and_there_is_a_limit() {
+    fn search_returns_newest_first_up_to_the_limit() {
         let folder = tempfile::tempdir().unwrap();
         let [older, newer] = ["access.log.1", "access.log"].map(|name| folder.path().join(name));
         let line = |i: usize| {

@@ -226,7 +226,7 @@ mod tests {
     const EXAMPLES: &str = include_str!("../server/setup/private_urls.txt");
 
     #[test]
-    fn what_clients_keep_from_a_node_is_not_shown_either() {
+    fn urls_that_clients_treat_as_private_are_redacted() {
         for line in EXAMPLES.lines() {
             let (kind, url) = line.split_once(' ').unwrap();
             let clean = shown(url);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_left_out_wherever_a_url_stands() {
+    fn secrets_are_redacted_anywhere_in_a_text() {
         for (text, clean) in [
             ("https://me:pass@example.org/debian", "https://example.org/debian"),
             ("https://dl.example.org/hV7sQ2pLx9KdTz4R/acme/deb/", "https://dl.example.org/***/acme/deb/"),
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_of_a_status_is_forgotten() {
+    fn every_text_field_of_the_status_is_redacted() {
         let mut status = Status::example();
         let failure = Failure { at: status.node.started, what: "x".into(), why: "x".into(), times: 1 };
         status.errors.push(failure);
@@ -303,7 +303,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_text_is_handled_and_once_is_enough(text in "(https?://)?\\PC{0,60}") {
+        fn redaction_is_idempotent_for_any_text(text in "(https?://)?\\PC{0,60}") {
             let clean = shown(&text).into_owned();
             proptest::prop_assert_eq!(shown(&clean).into_owned(), clean);
         }

@@ -85,7 +85,7 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt;
 
     #[test]
-    fn what_was_said_of_a_url_is_known_once() {
+    fn repeated_event_for_a_url_is_remembered_once() {
         let subscriber = tracing_subscriber::registry().with(layer());
         tracing::subscriber::with_default(subscriber, || {
             for _ in 0..2 {

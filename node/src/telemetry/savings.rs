@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_and_the_latest_are_known_whoever_else_comes() {
+    fn full_tables_keep_the_busiest_servers_and_latest_clients() {
         let savings = Savings::default();
         let get = |at: u64, n: u32, saved: u64| {
             savings.add(Timestamp(at), client(n), Some("mirror.example.org"), 1000, saved);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_known_after_a_restart_and_counting_goes_on() {
+    fn client_statistics_survive_a_restart() {
         let before = Savings::default();
         before.add(Timestamp(1000), client(7), None, 10, 5);
         let after = Savings::default();

@@ -453,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_names_are_those_of_the_contract() {
+    fn json_field_names_are_stable() {
         let json = serde_json::to_value(Status::example()).unwrap();
         let names = |value: &serde_json::Value| -> Vec<String> {
             let mut names: Vec<_> = value.as_object().unwrap().keys().cloned().collect();

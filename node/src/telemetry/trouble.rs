@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_trouble_stands_once_and_the_list_is_bounded() {
+    fn repeated_failures_are_merged_and_the_list_is_bounded() {
         let troubles = Troubles::default();
         let note = |at: u64, what: &str, why: &str| troubles.note(Timestamp(at), what, &Fault::internal(why));
         note(1, "http://example.org/a?key=secret", "x");

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_there_after_a_restart_and_counting_goes_on() {
+    fn history_survives_a_restart_and_keeps_counting() {
         let folder = tempfile::tempdir().unwrap();
         let at = Timestamp(1_793_526_185_007);
         let (mut file, mut history) = kept(folder.path());
@@ -186,7 +186,7 @@ mod tests {
 
     /// The test builds the file byte by byte, in the format that the first version wrote.
     #[test]
-    fn what_an_earlier_version_has_counted_goes_on() {
+    fn history_in_the_previous_format_is_imported() {
         let folder = tempfile::tempdir().unwrap();
         let record = |start: u64, to_clients: u64, from_upstream: u64| {
             let numbers = [start, 0, 0, 0, from_upstream, to_clients, 0, 9, 8, 1, 0, 0];
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_record_is_skipped_and_the_rest_is_there() {
+    fn torn_record_is_skipped_and_the_others_are_loaded() {
         let mut history = History::default();
         let day = Timestamp(1_793_491_200_000);
         for hour in 0..5 {

@@ -223,7 +223,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_total_that_was_seen_never_falls_and_nothing_counts_twice(steps in steps()) {
+        fn displayed_total_never_decreases_and_nothing_counts_twice(steps in steps()) {
             let mut nodes: Vec<Node> = (0..4).map(|i| Node { id: format!("n{i}"), ..Node::default() }).collect();
             let (mut now, mut served, mut renamed, mut has_lost) = (START, 0, 0, false);
             nodes.iter_mut().for_each(|node| node.start(now));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn today_ends_at_midnight_wherever_a_node_is() {
+    fn daily_totals_tolerate_time_zones_and_wrong_clocks() {
         let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &Kept::default());
         let midnight = Timestamp(START.0 + HOUR / 2);
         let kept = |hours: i64, bytes: u64| Kept {
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn another_site_begins_anew_and_an_earlier_version_is_understood() {
+    fn changing_site_resets_the_table_and_old_reports_are_accepted() {
         let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &Kept::default());
         let sums = Sums { bytes_to_clients: 30, bytes_from_upstream: 10, ..Sums::default() };
         known.learn("b", Kept { today: sums, total: sums, midnight: Timestamp(0) }, START);

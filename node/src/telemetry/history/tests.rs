@@ -11,7 +11,7 @@ fn upstream(bytes: u64) -> Sums {
 }
 
 #[test]
-fn a_month_of_counting_comes_out_in_all_widths() {
+fn constant_traffic_gives_the_same_rate_at_all_resolutions() {
     let mut history = History::default();
     let (mut at, mut counted) = (NOON, 0);
     // Simulate 1,000 bytes per second for forty days, sampled every ten seconds.
@@ -38,7 +38,7 @@ fn a_month_of_counting_comes_out_in_all_widths() {
 }
 
 #[test]
-fn a_gap_is_no_zero_and_an_old_round_is_no_news() {
+fn gaps_and_expired_intervals_have_no_rate() {
     let mut history = History::default();
     history.record(Timestamp(NOON), upstream(0));
     history.record(Timestamp(NOON + 1000), upstream(50));
@@ -54,7 +54,7 @@ fn a_gap_is_no_zero_and_an_old_round_is_no_news() {
 }
 
 #[test]
-fn saved_is_what_did_not_cross_the_uplink() {
+fn savings_are_the_bytes_that_did_not_cross_the_uplink() {
     let mut history = History::default();
     history.record(Timestamp(NOON), Sums::default());
     // Two seconds of downloading are followed by two seconds of cache hits.
@@ -71,7 +71,7 @@ fn saved_is_what_did_not_cross_the_uplink() {
 }
 
 #[test]
-fn a_small_answer_says_nothing_about_the_uplink() {
+fn small_responses_do_not_affect_the_uplink_speed() {
     let mut history = History::default();
     history.record(Timestamp(NOON), Sums::default());
     let (bytes_from_upstream, bytes_to_clients, bytes_saved) = (477, 30_000_000, 20_000_000);
@@ -85,7 +85,7 @@ fn a_small_answer_says_nothing_about_the_uplink() {
 }
 
 #[test]
-fn who_looks_late_counts_nothing_twice() {
+fn out_of_order_samples_are_not_counted_twice() {
     let mut history = History::default();
     for counted in [10, 30, 20, 40] {
         history.record(Timestamp(NOON), upstream(counted));
@@ -94,7 +94,7 @@ fn who_looks_late_counts_nothing_twice() {
 }
 
 #[test]
-fn spans_have_names() {
+fn span_names_round_trip() {
     for span in Span::ALL {
         assert_eq!(Span::named(span.name()), Some(span));
     }
@@ -104,7 +104,7 @@ fn spans_have_names() {
 proptest! {
     /// Whenever the samples are taken, no traffic is lost or counted twice.
     #[test]
-    fn sums_are_those_of_the_counters(steps in prop::collection::vec((0u64..100_000, 0u64..1000), 1..100)) {
+    fn totals_match_the_counters_for_any_sample_times(steps in prop::collection::vec((0u64..100_000, 0u64..1000), 1..100)) {
         let mut history = History::default();
         let (mut at, mut counted) = (NOON, 0);
         for (time, bytes) in steps {
@@ -119,7 +119,7 @@ proptest! {
 }
 
 #[test]
-fn what_nodes_have_counted_adds_up_by_the_clock() {
+fn series_of_two_nodes_are_added_by_interval_start() {
     let series = |start: u64, rates: [Option<u64>; 3]| Series {
         start,
         step: 10,
