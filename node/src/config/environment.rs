@@ -1,4 +1,5 @@
-//! The proxy that the environment names, for a node that has none configured: as curl reads it (curl(1), "ENVIRONMENT").
+//! Takes the parent proxy from the environment if none is configured. The variables are interpreted as in curl(1),
+//! section "ENVIRONMENT".
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,14 +8,14 @@ use super::units;
 use super::written::{Origin, Value, Written};
 use crate::os::net;
 
-/// The first one that can be used is the parent for everything.
+/// The proxy variables in order of precedence. The first usable one sets the parent proxy for all requests.
 const PROXIES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
-/// The port of a proxy whose URL by `http` has none.
+/// The port that curl assumes for an `http://` proxy URL without a port.
 const DEFAULT_PORT: u16 = 1080;
 
-/// Sets `upstream.proxy` unless it is set, and returns the hosts that are reached without it. A variable that cannot be used is a warning:
-/// it is there for other programs, too.
+/// Sets `upstream.proxy` from the environment unless it is already set, and returns the hosts from `no_proxy`. An
+/// unusable variable causes only a warning, because it may be meant for other programs.
 pub(super) fn proxy(written: &mut Written, here: &Surroundings) -> Vec<String> {
     if written.settings.contains_key("upstream.proxy") {
         return Vec::new();
@@ -27,7 +28,8 @@ pub(super) fn proxy(written: &mut Written, here: &Surroundings) -> Vec<String> {
     exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
 }
 
-/// The URL in a variable as `upstream.proxy` wants it.
+/// Returns the proxy URL from the variable `name` in the form that `upstream.proxy` requires. Adds a warning if the
+/// variable is set but unusable.
 fn usable(name: &str, written: &mut Written, here: &Surroundings) -> Option<String> {
     let found = url(here.variable(name)?);
     let warning = match &found {
@@ -39,7 +41,8 @@ fn usable(name: &str, written: &mut Written, here: &Surroundings) -> Option<Stri
     None
 }
 
-/// The error says what is wrong, without the text: it may hold a password.
+/// Normalises a proxy URL by adding the default scheme and port. The error message omits the URL, because it may
+/// contain a password.
 fn url(text: &str) -> Result<String, String> {
     let (scheme, rest) = text.trim().split_once("://").unwrap_or(("http", text.trim()));
     let (scheme, default_port) = match scheme.to_ascii_lowercase().as_str() {
@@ -58,7 +61,8 @@ fn url(text: &str) -> Result<String, String> {
     units::parent_proxy(&url).map(|_| url).ok_or_else(|| "is not the URL of a proxy".into())
 }
 
-/// A shell that is set up as a client of the node is also where the node may be started.
+/// Returns whether the proxy URL points at this node. That happens when the node is started from a shell that is set up
+/// as its client.
 fn is_this_node(proxy: &str, written: &Written) -> bool {
     let Some(proxy) = units::parent_proxy(proxy) else { return false };
     let listen = match written.settings.get("listen").map(|s| &s.value) {

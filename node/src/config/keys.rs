@@ -1,11 +1,11 @@
-//! All keys of the configuration by their names: as files, variables and flags spell them, as people misspell them, and as the example
-//! file lists them.
+//! The list of all configuration keys. This module looks up keys by name, maps them to environment variables, suggests
+//! corrections for misspelled keys, and generates the example file.
 
 use std::fmt::Write;
 
 use super::{CentralProxy, Clients, Config, Freshness, Icp, Key, Log, Prefetcher, Replication, Repo, Site, Upstream};
 
-/// In the order in which they are shown.
+/// The keys of each section, in display order.
 const SECTIONS: [&[Key]; 10] = [
     Config::KEYS,
     Site::KEYS,
@@ -19,12 +19,12 @@ const SECTIONS: [&[Key]; 10] = [
     Log::KEYS,
 ];
 
-/// Every key but those of repositories, which have names of their own.
+/// Returns all keys except those under `repos.NAME`, whose full names depend on the repository.
 pub fn all() -> impl Iterator<Item = &'static Key> {
     SECTIONS.into_iter().flatten()
 }
 
-/// A file that lists every key with its help and its default, all of it commented out.
+/// Generates the example configuration file, which lists every key with its help text and default, commented out.
 pub fn example_file() -> String {
     let mut file = "\
 # Configuration of imirror. Nothing has to be set: each line below is a default or, where the key is unset by default, an example.
@@ -50,13 +50,13 @@ fn lines(keys: &[Key]) -> String {
     for key in keys {
         let name = key.name.rsplit('.').next().unwrap_or_default();
         key.help.iter().for_each(|line| lines += &format!("#{line}\n"));
-        // `stringify!` breaks long lines.
+        // `stringify!` inserts line breaks into long values, so join the lines again.
         lines += &format!("#{name} = {}\n", key.shown().replace('\n', " "));
     }
     lines
 }
 
-/// The definition of a full key; `repos.NAME.KEY` for any name.
+/// Looks up a key by its full name. Keys of the form `repos.NAME.KEY` are accepted for any `NAME`.
 pub fn find(name: &str) -> Option<Key> {
     match name.strip_prefix("repos.").and_then(|rest| rest.rsplit_once('.')) {
         Some((_, key)) => Repo::KEYS.iter().find(|k| k.name == key).copied(),
@@ -64,12 +64,13 @@ pub fn find(name: &str) -> Option<Key> {
     }
 }
 
-/// Is it the name of a section?
+/// Returns whether `name` is one of the fixed sections, such as `clients`.
 pub fn is_section(name: &str) -> bool {
     all().any(|k| k.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
 }
 
-/// The keys of a section, also of a repository's; none for what is no section.
+/// Returns the full names of the keys in a section, which can also be `repos.NAME`. The list is empty if `name` is not
+/// a section.
 pub fn of_section(name: &str) -> Vec<String> {
     let repo = match name.strip_prefix("repos.") {
         Some(repo) => Some(name).filter(|_| !repo.contains('.')),
@@ -84,12 +85,13 @@ pub fn of_section(name: &str) -> Vec<String> {
     }
 }
 
-/// The variable of the environment that sets a key: `clients.allow` is `IMIRROR_CLIENTS_ALLOW`.
+/// Returns the environment variable that sets a key. For `clients.allow` it is `IMIRROR_CLIENTS_ALLOW`.
 pub fn variable(name: &str) -> String {
     format!("IMIRROR_{}", name.replace('.', "_").to_uppercase())
 }
 
-/// Returns the key that was probably meant by one that does not exist: one of the same name in another section, else the nearest.
+/// Suggests a replacement for an unknown key: a key of the same name in another section, or else the key or section
+/// with the most similar spelling.
 pub fn nearest(name: &str) -> Option<String> {
     if let Some((repo, key)) = name.strip_prefix("repos.").and_then(|rest| rest.rsplit_once('.')) {
         return nearest_of(key, Repo::KEYS.iter().map(|k| k.name)).map(|key| format!("repos.{repo}.{key}"));
@@ -101,7 +103,7 @@ pub fn nearest(name: &str) -> Option<String> {
 }
 
 fn nearest_of<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<String> {
-    // A third of the letters may be wrong.
+    // A suggestion is made only if at most a third of the characters differ.
     let closest = known.min_by_key(|known| strsim::osa_distance(name, known))?;
     (strsim::osa_distance(name, closest) <= name.len().max(closest.len()) / 3).then(|| closest.to_owned())
 }

@@ -1,4 +1,4 @@
-//! Finds what there is to read on this machine - files, variables, flags - and makes the configuration of it.
+//! Loads the configuration from files, environment variables and command-line flags.
 
 use std::fmt;
 use std::io;
@@ -12,49 +12,50 @@ use super::written::{Origin, Problem, Setting, Value, Written};
 use super::{Config, Repo, environment, keys, units};
 use crate::os::disk;
 
-/// The default of `cache_size` is at most this part of the file system.
+/// The default `cache_size` is capped at this percentage of the file system.
 const DEFAULT_PERCENT_MAX: u64 = 80;
 
-/// A token is far shorter; more is some other file.
+/// The maximum size of a token file, in bytes. A token is much shorter, so a larger file must be the wrong one.
 const TOKEN_FILE_MAX: u64 = 4096;
 
-/// The configuration and how it came about.
+/// The loaded configuration, together with the origin of each value and any warnings.
 #[derive(Debug)]
 pub struct Loaded {
     pub config: Config,
-    /// All keys with their values, in a fixed order; those that are unset have none.
+    /// All keys in display order, with their values. Keys that are unset have no value.
     pub shown: Vec<Shown>,
-    /// The files that were read.
+    /// The configuration files that were read.
     pub files: Vec<PathBuf>,
     pub warnings: Vec<String>,
-    /// The site's token is configured and cannot be read; a node must not run without it.
+    /// The error if a site token is configured but cannot be read. The daemon must refuse to start in that case.
     pub token_problem: Option<Problem>,
 }
 
-/// A line of `imirror config`; secrets are not in it.
+/// One line of the output of `imirror config`, with secrets redacted.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct Shown {
     pub key: String,
-    /// In TOML.
+    /// The value in TOML syntax, or `None` if the key is unset.
     pub value: Option<String>,
     pub origin: String,
 }
 
-/// Why a configuration cannot be used: everything that was found wrong.
+/// All problems that were found in an invalid configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigError(pub Vec<Problem>);
 
 /// Settings from the command line.
 #[derive(Debug, Clone, Default)]
 pub struct Overrides {
-    /// Read this file only.
+    /// A configuration file to read instead of the default files.
     pub file: Option<PathBuf>,
     pub socket: Option<PathBuf>,
-    /// Flag, key and value.
+    /// Overridden keys, each as the flag that set it, the key and the value.
     pub settings: Vec<(String, String, String)>,
 }
 
-/// Reads everything. The only I/O is reading files and asking for the size of a file system.
+/// Loads and validates the configuration. Flags override environment variables, which override files. Nothing is
+/// written to disk.
 pub fn load(overrides: &Overrides, here: &Surroundings) -> Result<Loaded, ConfigError> {
     let mut written = Written::defaults();
     let folders = here.folders();
@@ -103,12 +104,12 @@ fn computed_defaults(written: &mut Written, here: &Surroundings, folders: &Folde
     }
 }
 
-/// A small disk must not be promised away.
+/// Lowers the default `cache_size` if it would take up too much of a small file system.
 fn default_cache_size(written: &mut Written) {
     let is_default = written.settings.get("cache_size").is_some_and(|s| s.origin == Origin::Default);
     let text = |key: &str| written.settings.get(key).map(|s| s.value.clone());
     let (Some(Value::Text(dir)), Some(Value::Text(default))) = (text("cache_dir"), text("cache_size")) else { return };
-    // The folder may not be there yet.
+    // The cache directory may not exist yet, so use its nearest existing ancestor.
     let Some(space) = Path::new(&dir).ancestors().find_map(|folder| disk::space(folder).ok()) else { return };
     let most = space.total / 100 * DEFAULT_PERCENT_MAX;
     if is_default && units::size(&default).is_some_and(|bytes| bytes > most) {
@@ -117,7 +118,7 @@ fn default_cache_size(written: &mut Written) {
     }
 }
 
-/// The site's token: written, in a file that is named, or in the state folder.
+/// Reads the site token from `site.token`, from `site.token_file` or from the state directory, in that order.
 fn read_token(written: &mut Written) -> Result<Option<Token>, Problem> {
     let text = |key: &str| match written.settings.get(key) {
         Some(Setting { value: Value::Text(text), origin }) => Some((text.clone(), origin.clone())),
@@ -147,7 +148,8 @@ fn read_token(written: &mut Written) -> Result<Option<Token>, Problem> {
     }
 }
 
-/// Only warned of: the node runs all the same and serves the other repositories. One that this user may not see may be there.
+/// Returns a warning for each keyring file that does not exist. This is not an error, because the node can still serve
+/// the other repositories. A file that this user cannot access may exist, so it is not reported.
 fn missing_keyrings(written: &Written, config: &Config) -> Vec<String> {
     let missing = |(name, repo): (&String, &Repo)| {
         let path = repo.keyring.as_ref()?;
@@ -162,7 +164,7 @@ fn missing_keyrings(written: &Written, config: &Config) -> Vec<String> {
     config.repos.iter().filter_map(missing).collect()
 }
 
-/// The trimmed text of a small file, and whether only its owner can read it.
+/// Reads a small file. Returns its trimmed contents, and whether only its owner can access it.
 fn read_secret(path: &Path) -> io::Result<(String, bool)> {
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() || metadata.len() > TOKEN_FILE_MAX {
@@ -172,7 +174,8 @@ fn read_secret(path: &Path) -> io::Result<(String, bool)> {
     Ok((text.trim().to_owned(), metadata.permissions().mode() & 0o077 == 0))
 }
 
-/// Beside the state when that lies in a place of its own: several nodes may run on one machine.
+/// Returns the path of the control socket. With a custom `state_dir`, the socket defaults to that directory, so that
+/// several nodes can run on one machine.
 fn socket(overrides: &Overrides, here: &Surroundings, written: &Written, folders: &Folders) -> PathBuf {
     let named = overrides.socket.clone().or_else(|| here.variable("IMIRROR_SOCKET").map(PathBuf::from));
     let state = match written.settings.get("state_dir").map(|s| &s.value) {
@@ -183,7 +186,7 @@ fn socket(overrides: &Overrides, here: &Surroundings, written: &Written, folders
     named.unwrap_or_else(|| folder.join("control.sock"))
 }
 
-/// All keys in the order of their definition, then the repositories.
+/// Lists all keys for display in the order of their definition, followed by the keys of the repositories.
 fn shown(written: &Written, config: &Config) -> Vec<Shown> {
     let known = keys::all().map(|key| key.name.to_owned());
     let repos = written.settings.keys().filter(|key| key.starts_with("repos.")).cloned();

@@ -1,7 +1,8 @@
-//! The configuration: every key with its help, its default and its meaning. Nothing else of the program sees an invalid value.
+//! Defines every configuration key with its help text, default and parser. Values are validated here, so the rest of
+//! the program never sees an invalid one.
 //!
-//! `written` holds the configuration as it is written, `section` turns that into the types below, `load` finds what there is to read on
-//! this machine, and `keys` knows all keys by their names.
+//! `load` finds the files, variables and flags to read, and `written` collects their raw values. `section` converts the
+//! raw values to the types below, and `keys` looks up keys by name.
 
 mod environment;
 pub mod keys;
@@ -28,7 +29,7 @@ pub use section::{Key, Kind};
 pub use surroundings::Surroundings;
 
 section! {
-    /// Everything that can be set. Every value has a default.
+    /// The complete configuration. Every key is optional.
     pub struct Config in "" {
         /// Name of this node in its answers, in logs and on the page (default: the host name).
         name: String = unset like "lab1",
@@ -48,7 +49,7 @@ section! {
         memory_size: u64 = "256MiB", Field::size;
     }
     also {
-        /// The path of the control socket; found by `load`.
+        /// The path of the control socket, which `load` fills in.
         socket: PathBuf = |_| Ok(PathBuf::new());
         site: Site = |written| Site::read(written, "");
         clients: Clients = |written| Clients::read(written, "");
@@ -64,7 +65,7 @@ section! {
 }
 
 section! {
-    /// The nodes that work together.
+    /// Settings for joining a site, which is a cluster of nodes that share a token.
     pub struct Site in "site." {
         /// The secret that nodes of one site share. "imirror join" is the easier way to set it.
         // `load` reads it: a node must not run with a token that cannot be read, but other verbs may.
@@ -82,7 +83,7 @@ section! {
 }
 
 section! {
-    /// Permissions of clients.
+    /// Access control for clients.
     pub struct Clients in "clients." {
         /// Networks that are served. "private" stands for loopback, RFC 1918, unique local and link-local addresses, 100.64.0.0/10, and the
         /// networks that this machine is in.
@@ -96,7 +97,7 @@ section! {
 }
 
 section! {
-    /// The way to the servers that packages come from.
+    /// Settings for connections to upstream servers.
     pub struct Upstream in "upstream." {
         /// Parent proxy for everything that the node fetches (default: http_proxy, https_proxy and no_proxy of the environment).
         proxy: Option<ParentProxy> = unset like "http://squid.example.org:3128",
@@ -112,13 +113,14 @@ section! {
         rate_limit: Option<u64> = "0", Field::rate;
     }
     also {
-        /// Hosts that are reached without the parent: names, `.suffixes`, addresses, CIDRs, `*`. Only the environment can name them.
+        /// Hosts that bypass the parent proxy: host names, `.suffixes`, addresses, CIDR ranges or `*`. They can be set
+        /// only through the `no_proxy` environment variable.
         no_proxy: Vec<String> = |_| Ok(Vec::new());
     }
 }
 
 section! {
-    /// How long an answer is taken as current.
+    /// Settings for how long cached responses are served without revalidation.
     pub struct Freshness in "freshness." {
         /// Metadata is revalidated for each request, or at most once in a time such as "60s".
         metadata: Window = "revalidate",
@@ -132,7 +134,7 @@ section! {
 }
 
 section! {
-    /// Copies of popular packages on other nodes.
+    /// Settings for copying popular packages to other nodes.
     pub struct Replication in "replication." {
         /// Copy popular packages to other nodes.
         enabled: bool = true, Field::flag;
@@ -145,7 +147,7 @@ section! {
 }
 
 section! {
-    /// Fetches before anybody asks.
+    /// Settings for the prefetcher, which downloads packages before clients request them.
     pub struct Prefetcher in "helper." {
         /// Fetch new versions before a client asks for them.
         enabled: bool = false, Field::flag;
@@ -166,7 +168,7 @@ section! {
 }
 
 section! {
-    /// For a Squid that asks what this site has.
+    /// Settings for ICP, which lets a Squid query whether the site has a file.
     pub struct Icp in "icp." {
         /// Address at which the node answers ICP queries of a Squid (default: none).
         listen: Option<SocketAddr> = unset like "0.0.0.0:3130", Field::optional_address;
@@ -174,7 +176,8 @@ section! {
 }
 
 section! {
-    /// Nodes in front of a central proxy such as Squid: clients that know only its name get packages from the site, and everything else from it.
+    /// Settings for running nodes in front of a central proxy such as Squid. Clients that are configured for that proxy
+    /// get packages from the site, and all other requests are relayed to the proxy.
     pub struct CentralProxy in "central_proxy." {
         /// Address at which clients look for their proxy (default: none). Its name has to lead to the nodes then.
         listen: Option<SocketAddr> = unset like "[::]:3128", Field::optional_address;
@@ -190,7 +193,7 @@ section! {
 }
 
 impl CentralProxy {
-    /// One without the other would be of no use.
+    /// Reads the section and checks that `listen` and `address` are either both set or both unset.
     fn read_whole(written: &mut Written) -> Result<Self, Wrong> {
         let read = Self::read(written, "")?;
         let (key, what) = match (read.listen, &read.address) {
@@ -203,7 +206,7 @@ impl CentralProxy {
 }
 
 section! {
-    /// The log of requests.
+    /// Settings for the access log.
     pub struct Log in "log." {
         /// Format of access.log in the state folder: squid, combined, json or off.
         access: AccessLog = "squid",
@@ -212,7 +215,7 @@ section! {
 }
 
 section! {
-    /// A repository with a name of its own, at http://NODE:3142/NAME/.
+    /// A named repository, which the node serves at `http://NODE:3142/NAME/`.
     pub struct Repo in "" {
         /// Base URLs of its mirrors, tried in this order. A download that breaks off resumes at the next one.
         // Without a slash at the end; empty when a metalink names the mirrors.
@@ -262,11 +265,11 @@ impl Repo {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum CacheSize {
     Bytes(u64),
-    /// Of the file system that holds `cache_dir`; 0 to 100.
+    /// A percentage, from 1 to 100, of the file system that contains `cache_dir`.
     Percent(u8),
 }
 
-/// A text that `Debug` and `Display` never show.
+/// A string that is hidden in `Debug` output, so that it cannot leak into logs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
 
@@ -276,17 +279,17 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// Addresses whose requests are served.
+/// A range of client addresses that the node serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientNetwork {
     Net(IpNet),
-    /// The networks that this machine is in, whichever they are at the moment.
+    /// The networks that this machine is directly connected to at the time of the check.
     Neighbours,
 }
 
 impl ClientNetwork {
     fn contains(&self, address: IpAddr) -> bool {
-        // An interface to somewhere far away may have a prefix of nearly everybody.
+        // Ignore very short prefixes, because a VPN or WAN interface can have one that covers most of the internet.
         let is_lan = |net: &IpNet| net.prefix_len() >= if net.addr().is_ipv4() { 8 } else { 32 };
         match self {
             Self::Net(net) => net.contains(&address),
@@ -300,7 +303,7 @@ impl Clients {
         self.allow.iter().any(|network| network.contains(address))
     }
 
-    /// The line of the configuration that permits these addresses, too.
+    /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.
     pub fn with(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
         let private = match self.allow.contains(&ClientNetwork::Neighbours) {
             true => units::client_networks("private").unwrap_or_default(),
@@ -317,20 +320,20 @@ impl Clients {
     }
 }
 
-/// `http://[USER:PASSWORD@]HOST:PORT`, or `https://…`.
+/// A parent proxy, written as `http://[USER:PASSWORD@]HOST:PORT` or the same with `https://`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParentProxy {
-    /// The connection to the proxy itself is encrypted.
+    /// Whether the connection to the proxy itself uses TLS.
     pub is_tls: bool,
     pub host: String,
     pub port: u16,
     pub credentials: Option<Secret>,
 }
 
-/// `HOST:PORT`.
+/// A host and a port, written as `HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPort {
-    /// An IPv6 address without its brackets.
+    /// A host name or an IP address. IPv6 addresses are stored without brackets.
     pub host: String,
     pub port: u16,
 }
@@ -344,16 +347,16 @@ impl std::fmt::Display for HostPort {
     }
 }
 
-/// How the central proxy learns for whom a node asks it.
+/// How a node passes the client's address to the central proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAddress {
-    /// By a line before the first request of a connection.
+    /// A PROXY protocol header precedes the first request of each connection.
     ProxyProtocol,
-    /// By a field of each request.
+    /// Each request carries an `X-Forwarded-For` header.
     ForwardedFor,
 }
 
-/// `ADDRESS` or CIDR, each with an optional `:PORT`.
+/// An entry of `upstream.allow`: an address or a CIDR range, with an optional `:PORT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AllowedDestination {
     pub net: IpNet,
@@ -366,23 +369,24 @@ impl AllowedDestination {
     }
 }
 
-/// How long an answer is taken as current.
+/// How long a cached response is served without revalidation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Window {
-    /// Ask upstream each time (requests of the same moment share one question).
+    /// Revalidate on every request. Concurrent requests share one revalidation.
     Revalidate,
-    /// Not asked again for this long after the last confirmation.
+    /// Treat the response as fresh for this long after the last revalidation.
     For(Duration),
-    /// Never asked again.
+    /// Never revalidate.
     Immutable,
 }
 
-/// The treatment of answers that are neither metadata nor packages.
+/// How to handle responses that are neither packages nor repository metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Other {
-    /// Forwarded, never stored.
+    /// Forward them without caching.
     Pass,
-    /// Stored and reused as RFC 9111 lets a shared cache do it: variants, validation, invalidation, stale answers.
+    /// Cache them by the rules of RFC 9111 for shared caches, including variants, validation, invalidation and stale
+    /// responses.
     Rfc9111,
 }
 

@@ -1,4 +1,4 @@
-//! How a section of the configuration defines its keys: each once, with its name, help, default and meaning.
+//! The `section!` macro, which defines the name, help text, default and parser of each configuration key in one place.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::units;
 use super::written::{Origin, Problem, Value, Written};
 
-/// The form in which a value is written.
+/// The TOML type of a key's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Text,
@@ -16,16 +16,16 @@ pub enum Kind {
     Numbers,
 }
 
-/// A key of the configuration.
+/// The definition of a configuration key.
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
-    /// With its section: `clients.allow`. The keys of a repository are relative to its `repos.NAME`.
+    /// The name including the section, such as `clients.allow`. Repository keys omit their `repos.NAME` prefix.
     pub name: &'static str,
-    /// Its meaning, line by line.
+    /// The lines of the help text.
     pub help: &'static [&'static str],
-    /// In TOML; empty if the key is unset by default, or if its default depends on the machine.
+    /// The default in TOML syntax. It is empty if the key is unset by default or if the default depends on the machine.
     pub default: &'static str,
-    /// In TOML: a typical value of a key without a default.
+    /// A typical value in TOML syntax, for keys that have no default.
     pub example: &'static str,
 }
 
@@ -35,7 +35,7 @@ impl Key {
         if self.default.is_empty() { self.example } else { self.default }
     }
 
-    /// The form of the value that is shown.
+    /// Infers the key's type from its default or example value.
     pub fn kind(&self) -> Kind {
         match self.shown().as_bytes() {
             [b'"', ..] => Kind::Text,
@@ -47,15 +47,15 @@ impl Key {
     }
 }
 
-/// Defines a section as a struct, a field for each key:
+/// Defines a configuration section as a struct with one field per key:
 ///
 /// ```text
-/// /// The help, also in the example file.
+/// /// The help text, which also appears in the example file.
 /// key: Type = DEFAULT, FUNCTION;
 /// key: Type = unset like EXAMPLE, FUNCTION;
 /// ```
 ///
-/// The function makes the value of what is written. Fields after `also` are no keys.
+/// `FUNCTION` parses the raw value into `Type`. Fields in the `also` block are not configuration keys.
 macro_rules! section {
     (
         $(#[$about:meta])*
@@ -82,8 +82,8 @@ macro_rules! section {
                 example: concat!($(stringify!($example))?),
             }),+];
 
-            /// Reads every key before the first failure counts, so that one run reports most of what is wrong. `place` is what stands
-            /// before the names of the keys.
+            /// Parses the section. All keys are read even after a failure, so that one run reports as many problems as
+            /// possible. `place` is prepended to the key names.
             fn read(written: &mut Written, place: &str) -> Result<Self, Wrong> {
                 $( let $key = Field::read::<$type>(
                     written,
@@ -111,10 +111,10 @@ macro_rules! default {
 
 pub(super) use {default, section};
 
-/// A problem was noted; the value cannot be used.
+/// Signals that a value is invalid. The details have already been added to `Written::problems`.
 pub(super) struct Wrong;
 
-/// A key that is being read.
+/// Gives a key's parser access to the raw value, and records any problem with it.
 pub(super) struct Field<'a> {
     written: &'a mut Written,
     name: String,
@@ -133,18 +133,18 @@ impl<'a> Field<'a> {
         self.written.settings.get(&self.name).map(|setting| &setting.value)
     }
 
-    /// A text that `parse` understands.
+    /// Parses a string value. If `parse` fails, `expected` describes the valid values in the error message.
     pub(super) fn text<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<T, Wrong> {
         let text = self.written_text().unwrap_or_default();
         parse(&text).ok_or_else(|| self.wrong(&text, expected))
     }
 
-    /// The same for a key that may be unset.
+    /// Parses a string value, or returns `None` if the key is unset.
     pub(super) fn optional<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<Option<T>, Wrong> {
         self.written_text().map(|_| self.text(parse, expected)).transpose()
     }
 
-    /// A list of texts that `parse` understands.
+    /// Parses each string in a list.
     pub(super) fn each<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<Vec<T>, Wrong> {
         let texts = match self.value() {
             Some(Value::Texts(texts)) => texts.clone(),
@@ -154,7 +154,7 @@ impl<'a> Field<'a> {
         parsed.map_err(|text| self.wrong(&text, expected))
     }
 
-    /// A text that no message may show, since it may hold a password; an empty one is none.
+    /// Parses a string that may contain a password, so the error message omits it. An empty string counts as unset.
     pub(super) fn secret<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<Option<T>, Wrong> {
         match self.written_text().filter(|text| !text.is_empty()).map(|text| parse(&text)) {
             None => Ok(None),
@@ -189,7 +189,7 @@ impl<'a> Field<'a> {
         self.text(units::folder, "the path of a folder such as \"/srv/imirror\", without `~`")
     }
 
-    /// The absolute path of a file, or none.
+    /// Parses an optional absolute file path.
     pub(super) fn file(&mut self) -> Result<Option<PathBuf>, Wrong> {
         self.optional(units::file, "an absolute path of a file")
     }
@@ -229,7 +229,8 @@ impl<'a> Field<'a> {
 const ADDRESS: &str = "an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"";
 
 impl Written {
-    /// Notes a problem at the place where the key was set. A key that a repository lacks is missing in its section.
+    /// Records a problem at the location where `key` was set. If a repository key is missing, the location is the
+    /// header of that repository's section.
     pub(super) fn complain(&mut self, key: &str, what: String) -> Wrong {
         let section = || self.repos.get(key.rsplit_once('.')?.0);
         let origin = self.settings.get(key).map(|setting| &setting.origin).or_else(section).cloned();

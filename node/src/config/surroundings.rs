@@ -1,19 +1,19 @@
-//! The machine and the user that a configuration is for: what they have set, and where their files are.
+//! Determines the default configuration files and directories from the current user and the environment.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The machine and user that the configuration is for.
+/// The properties of the machine and the user that affect the configuration.
 #[derive(Debug, Clone)]
 pub struct Surroundings {
     pub variables: BTreeMap<String, String>,
     pub is_root: bool,
     pub host: String,
-    /// The folder that has `etc`, `run` and `var`: `/`.
+    /// The directory that contains `etc`, `run` and `var`. It is `/` except in tests.
     pub root: PathBuf,
 }
 
-/// Folders that hold when nothing else is said.
+/// The default directories, which apply unless the configuration overrides them.
 pub(super) struct Folders {
     pub(super) state: PathBuf,
     pub(super) cache: PathBuf,
@@ -21,7 +21,7 @@ pub(super) struct Folders {
 }
 
 impl Surroundings {
-    /// Of this process. Variables that are not UTF-8 are left out.
+    /// Captures the surroundings of this process. Environment variables that are not valid UTF-8 are ignored.
     pub fn here() -> Self {
         let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -38,15 +38,16 @@ impl Surroundings {
         self.variables.get(name).map(String::as_str).filter(|text| !text.is_empty())
     }
 
-    /// An XDG folder; must be absolute to count.
+    /// Returns the `imirror` directory under the XDG base directory in the variable `name`. If the variable is unset or
+    /// relative, `fallback` under the home directory is the base.
     fn xdg(&self, name: &str, fallback: &str) -> PathBuf {
         let set = self.variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
         let home = || PathBuf::from(self.variable("HOME").unwrap_or("/tmp"));
         set.unwrap_or_else(|| home().join(fallback)).join("imirror")
     }
 
-    /// The files that are read without being named: the main one and the fragments, later ones win. A user's own
-    /// replace the machine's.
+    /// Returns the default configuration files: the main file, then the drop-ins. Later files override earlier ones. If
+    /// an unprivileged user has their own files, those replace the system-wide files.
     pub(super) fn files(&self) -> Vec<PathBuf> {
         let machine = self.root.join("etc/imirror");
         let own = (!self.is_root).then(|| self.xdg("XDG_CONFIG_HOME", ".config"));
@@ -54,8 +55,8 @@ impl Surroundings {
         found.unwrap_or_default()
     }
 
-    /// The machine's folders for root, and for the user that they belong to; XDG's for others; what systemd has made
-    /// for the service goes first.
+    /// Returns the default directories. Those that systemd created for the service take precedence. Otherwise, root and
+    /// users with write access get the system directories, and other users get their XDG directories.
     pub(super) fn folders(&self) -> Folders {
         let systemd = |name: &str| {
             let first = self.variable(name)?.split(':').next()?;
@@ -76,7 +77,7 @@ impl Surroundings {
     }
 }
 
-/// `imirror.toml` and `conf.d/*.toml` of a folder, those that there are.
+/// Returns `imirror.toml` and the sorted `conf.d/*.toml` files in a directory, omitting those that do not exist.
 fn files_in(folder: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder.join("conf.d"));
     let mut fragments: Vec<PathBuf> = entries.map(|all| all.flatten().map(|e| e.path()).collect()).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Texts of values: sizes, rates, durations, times of the day, networks, addresses. Pure; `None` is malformed.
+//! Parsers for configuration values such as sizes, rates, durations, times of day, networks and addresses. They do no
+//! I/O, and return `None` for malformed input.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ use super::{
     Window,
 };
 
-/// Units of sizes. The first that divides a number without a rest is the one that it is shown in.
+/// The units for sizes. A size is displayed in the first unit that divides it exactly.
 const UNITS: [(&str, u64); 13] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -30,10 +31,10 @@ const UNITS: [(&str, u64); 13] = [
     ("MB", 1_000_000),
 ];
 
-/// A smaller number of bytes has lost its unit.
+/// The smallest non-zero size that is accepted without a unit. With a smaller number, the unit was probably forgotten.
 const BARE_MIN: u64 = 1000;
 
-/// `50GiB`, `1.5 TB`, `1000000`, `0`.
+/// Parses a size such as `50GiB`, `1.5 TB`, `1000000` or `0` into bytes.
 pub fn size(text: &str) -> Option<u64> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -49,11 +50,11 @@ pub fn size(text: &str) -> Option<u64> {
         return whole.checked_mul(factor);
     }
     let bytes = number.parse::<f64>().ok()? * factor as f64;
-    // Within the exact range of a double.
+    // The limit keeps the value in the range where an `f64` represents integers exactly.
     (0.0..9e15).contains(&bytes).then_some(bytes as u64)
 }
 
-/// The shortest text that means exactly this size.
+/// Formats a size in the largest binary unit that represents it exactly.
 pub fn show_size(bytes: u64) -> String {
     let (unit, factor) = UNITS.into_iter().find(|(_, factor)| bytes.is_multiple_of(*factor)).unwrap_or(("B", 1));
     match bytes {
@@ -62,7 +63,7 @@ pub fn show_size(bytes: u64) -> String {
     }
 }
 
-/// A size, or a percentage of the file system.
+/// Parses a non-zero size, or a percentage of the file system such as `80%`.
 pub fn cache_size(text: &str) -> Option<CacheSize> {
     match text.trim().strip_suffix('%') {
         Some(percent) => match percent.trim().parse() {
@@ -73,25 +74,25 @@ pub fn cache_size(text: &str) -> Option<CacheSize> {
     }
 }
 
-/// Nobody puts a home in the place of `~` here, as a shell does.
+/// Parses a directory path. A leading `~` is rejected, because it would not be expanded as it is in a shell.
 pub fn folder(text: &str) -> Option<PathBuf> {
     (!text.trim().is_empty() && !text.starts_with('~')).then(|| text.into())
 }
 
-/// An absolute path.
+/// Parses a file path, which must be absolute.
 pub fn file(text: &str) -> Option<PathBuf> {
     Some(PathBuf::from(text)).filter(|path| path.is_absolute())
 }
 
-/// `2MiB/s`; `Some(None)`, written `0`, is no limit.
-#[allow(clippy::option_option)] // The outer one says whether the text is right, like everywhere here.
+/// Parses a rate such as `2MiB/s` into bytes per second. `0` means unlimited and gives `Some(None)`.
+#[allow(clippy::option_option)] // As in all of these parsers, the outer `Option` reports validity.
 pub fn rate(text: &str) -> Option<Option<u64>> {
     let text = text.trim();
     let bytes = size(text.strip_suffix("/s").unwrap_or(text))?;
     Some((bytes > 0).then_some(bytes))
 }
 
-/// `60s`, `10m`, `1h`, `2d`.
+/// Parses a duration such as `60s`, `10m`, `1h` or `2d`.
 pub fn duration(text: &str) -> Option<Duration> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit())?;
@@ -106,12 +107,12 @@ pub fn duration(text: &str) -> Option<Duration> {
     number.parse::<u64>().ok()?.checked_mul(seconds).map(Duration::from_secs)
 }
 
-/// A duration that is not nothing.
+/// Parses a duration that must be greater than zero.
 pub fn some_duration(text: &str) -> Option<Duration> {
     duration(text).filter(|duration| !duration.is_zero())
 }
 
-/// How long an answer is taken as current.
+/// Parses a freshness setting: `revalidate`, `immutable` or a duration.
 pub fn window(text: &str) -> Option<Window> {
     match text.trim() {
         "revalidate" => Some(Window::Revalidate),
@@ -120,12 +121,12 @@ pub fn window(text: &str) -> Option<Window> {
     }
 }
 
-/// The same of what changes.
+/// Parses a freshness setting for content that changes, so `immutable` is rejected.
 pub fn mutable_window(text: &str) -> Option<Window> {
     window(text).filter(|window| *window != Window::Immutable)
 }
 
-/// Reads the treatment of answers that are neither metadata nor packages.
+/// Parses `freshness.other`, which applies to responses that are neither packages nor metadata.
 pub fn other(text: &str) -> Option<Other> {
     match text {
         "pass" => Some(Other::Pass),
@@ -144,20 +145,21 @@ pub fn access_log(text: &str) -> Option<AccessLog> {
     }
 }
 
-/// The name of a node: what a host name may consist of.
+/// Parses a node name, which can have up to 63 of the characters that are allowed in a host name.
 pub fn node_name(text: &str) -> Option<String> {
     let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let is_right = (1..=63).contains(&text.len()) && text.bytes().all(legal) && !text.starts_with(['-', '.']);
     is_right.then(|| text.to_owned())
 }
 
-/// A dot or colon would look like a host; `-` and `HTTPS` have a meaning of their own in URLs.
+/// Returns whether `text` is a valid repository name. Dots and colons are excluded because the name would look like a
+/// host. The names `-` and `HTTPS` are reserved in the node's URLs.
 pub fn is_repo_name(text: &str) -> bool {
     let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'+');
     !text.is_empty() && text.bytes().all(legal) && text != "-" && !text.eq_ignore_ascii_case("https")
 }
 
-/// `01:00-06:00` in minutes of the day.
+/// Parses a time range such as `01:00-06:00` into its start and end, in minutes since midnight.
 pub fn day_window(text: &str) -> Option<(u16, u16)> {
     let minutes = |text: &str| {
         let (hours, minutes) = text.trim().split_once(':')?;
@@ -168,8 +170,10 @@ pub fn day_window(text: &str) -> Option<(u16, u16)> {
     Some((minutes(from)?, minutes(to)?))
 }
 
-/// A network, an address, or `private`: the networks that this machine is in, loopback, RFC 1918, unique local, link-local, and
-/// RFC 6598, which meshes use.
+/// Parses a network, an address or the word `private`.
+///
+/// `private` expands to this machine's own networks and to the loopback, RFC 1918, unique local and link-local ranges.
+/// It also includes the RFC 6598 range, which mesh VPNs use.
 pub fn client_networks(text: &str) -> Option<Vec<ClientNetwork>> {
     const PRIVATE: [&str; 9] = [
         "127.0.0.0/8",
@@ -193,7 +197,7 @@ fn network(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
-/// `ADDRESS` or CIDR, each with an optional `:PORT`; IPv6 with a port in brackets.
+/// Parses an address or a CIDR range with an optional `:PORT`. An IPv6 address needs brackets if a port follows.
 pub fn destination(text: &str) -> Option<AllowedDestination> {
     let text = text.trim();
     if let Some(net) = network(text) {
@@ -204,7 +208,8 @@ pub fn destination(text: &str) -> Option<AllowedDestination> {
     Some(AllowedDestination { net: network(host)?, port: Some(port.parse().ok()?) })
 }
 
-/// `http://[USER:PASSWORD@]HOST:PORT`. What a URL cannot hold is percent-encoded, as `http_proxy` has it.
+/// Parses `http://[USER:PASSWORD@]HOST:PORT`, or the same with `https://`. Special characters in the credentials are
+/// percent-encoded, as in `http_proxy`.
 pub fn parent_proxy(text: &str) -> Option<ParentProxy> {
     let (scheme, rest) = text.trim().split_once("://")?;
     let is_tls = match scheme {
@@ -221,7 +226,7 @@ pub fn parent_proxy(text: &str) -> Option<ParentProxy> {
     Some(ParentProxy { is_tls, host, port, credentials })
 }
 
-/// `HOST:PORT` of the central proxy.
+/// Parses the `HOST:PORT` of the central proxy.
 pub fn proxy_address(text: &str) -> Option<HostPort> {
     host_and_port(text.trim()).map(|(host, port)| HostPort { host, port })
 }
@@ -234,12 +239,12 @@ pub fn client_address(text: &str) -> Option<ClientAddress> {
     }
 }
 
-/// As it is written where it is no UTF-8.
+/// Percent-decodes `text`. Returns it unchanged if the result would not be valid UTF-8.
 fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8().map_or_else(|_| text.to_owned(), Cow::into_owned)
 }
 
-/// `HOST:PORT` of a node; an IPv6 address stands in brackets and may have a zone, as in `[fe80::1%eth0]:3142`.
+/// Parses the `HOST:PORT` of a seed node. An IPv6 address needs brackets and can have a zone: `[fe80::1%eth0]:3142`.
 pub fn seed(text: &str) -> Option<(String, u16)> {
     let zoned = text.strip_prefix('[').and_then(|rest| rest.split_once("]:")).and_then(|(host, port)| {
         let (address, zone) = host.split_once('%')?;
@@ -251,12 +256,12 @@ pub fn seed(text: &str) -> Option<(String, u16)> {
     (!zone.is_empty() && zone.bytes().all(legal)).then(|| (format!("{address}%{zone}"), port))
 }
 
-/// `HOST:PORT`, an IPv6 host in brackets.
+/// Parses `HOST:PORT`. An IPv6 address must be in brackets, which are removed.
 fn host_and_port(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let host = match host.strip_prefix('[').and_then(|h| h.strip_suffix(']')) {
         Some(address) => address.parse::<std::net::Ipv6Addr>().ok().map(|_| address)?,
-        // The end of an address without brackets looks like a port.
+        // Reject IPv6 addresses without brackets, because their last group would be mistaken for a port.
         None => Some(host).filter(|host| !host.contains(':'))?,
     };
     let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b':');
@@ -264,17 +269,17 @@ fn host_and_port(text: &str) -> Option<(String, u16)> {
     (!host.is_empty() && host.bytes().all(legal)).then(|| (host.to_owned(), port))
 }
 
-/// The base URL of a mirror, without slashes at its end.
+/// Parses the base URL of a mirror and removes trailing slashes. A query string is not allowed.
 pub fn base_url(text: &str) -> Option<String> {
     http_url(text.trim().trim_end_matches('/')).filter(|url| !url.contains('?'))
 }
 
-/// An absolute `http` or `https` URL without a user.
+/// Parses an absolute `http` or `https` URL that contains no credentials.
 pub fn http_url(text: &str) -> Option<String> {
     let text = text.trim();
     let uri: http::Uri = text.parse().ok()?;
     let authority = uri.authority().filter(|a| !a.host().is_empty() && !a.as_str().contains('@'));
-    // A port above 65535 is accepted as a text there.
+    // `http::Uri` accepts ports above 65535, so the port needs a separate check.
     let authority = authority.filter(|a| a.as_str() == a.host() || a.port_u16().is_some_and(|port| port > 0));
     (authority.is_some() && matches!(uri.scheme_str(), Some("http" | "https"))).then(|| text.to_owned())
 }

@@ -1,5 +1,6 @@
-//! The configuration as it is written: TOML files, `IMIRROR_*` variables and flags become settings that know where they
-//! came from; later ones win key by key. Knows which keys there are and what form they have, not what they mean.
+//! Collects raw settings from TOML files, `IMIRROR_*` variables and flags, and records the origin of each. Later
+//! sources override earlier ones key by key. This module checks key names and value types, but does not interpret the
+//! values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,15 +15,15 @@ use super::{Key, Kind, keys};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     Default,
-    /// The default, as this machine makes it: why.
+    /// A default that was computed for this machine. The string explains how.
     Derived(String),
     File(Arc<Path>, usize),
-    /// A variable of the environment.
+    /// The environment variable with this name.
     Variable(String),
     Flag(String),
 }
 
-/// A value in the form in which it was written.
+/// A raw configuration value that has not been validated yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
     Text(String),
@@ -38,26 +39,26 @@ pub struct Setting {
     pub origin: Origin,
 }
 
-/// Something that is wrong: where, with which key, and what would be right. `Display` is one line, without secrets.
+/// A configuration error with its location. `Display` gives a single line that contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub origin: Origin,
     pub what: String,
 }
 
-/// All settings by their full keys, and what was wrong on the way.
+/// All raw settings by full key name, and the problems that were found while reading them.
 #[derive(Debug, Default)]
 pub struct Written {
     pub settings: BTreeMap<String, Setting>,
-    /// The sections `repos.NAME` of the files, also those without a key.
+    /// The location of each `repos.NAME` section in the files, including empty sections.
     pub repos: BTreeMap<String, Origin>,
     pub problems: Vec<Problem>,
-    /// Possible mistakes that are harmless if they are none.
+    /// Possible mistakes that do not prevent the node from starting.
     pub warnings: Vec<String>,
 }
 
 impl Written {
-    /// The defaults that are the same everywhere.
+    /// Returns the defaults that do not depend on the machine.
     pub fn defaults() -> Self {
         let mut written = Self::default();
         for key in keys::all().filter(|key| !key.default.is_empty()) {
@@ -73,7 +74,7 @@ impl Written {
         self.settings.insert(key.to_owned(), Setting { value, origin });
     }
 
-    /// Adds the settings of a file.
+    /// Adds the settings from the TOML document `text`. `path` is used only to record their origin.
     pub fn read_toml(&mut self, path: &Path, text: &str) {
         let path: Arc<Path> = path.into();
         let mut file = File { path, text, written: self };
@@ -97,8 +98,8 @@ impl Written {
         }
     }
 
-    /// Adds the settings of the environment. Unknown variables are only warned of: they may be another program's
-    /// (Kubernetes makes `IMIRROR_PORT` of a service's name).
+    /// Adds the settings from `IMIRROR_*` environment variables. An unknown variable causes only a warning, because
+    /// another program may have set it. For example, Kubernetes derives `IMIRROR_PORT` from the name of a service.
     pub fn read_variables(&mut self, variables: &BTreeMap<String, String>) {
         const OTHERS: [&str; 4] = ["IMIRROR_BIN", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
         let known: BTreeMap<String, &Key> = keys::all().map(|key| (keys::variable(key.name), key)).collect();
@@ -111,7 +112,7 @@ impl Written {
         }
     }
 
-    /// `IMIRROR_REPOS_FEDORA_UPSTREAMS`.
+    /// Adds a repository setting from a variable such as `IMIRROR_REPOS_FEDORA_UPSTREAMS`.
     fn read_repo_variable(&mut self, variable: &str, text: &str) {
         let name = variable.strip_prefix("IMIRROR_REPOS_").and_then(|rest| rest.rsplit_once('_'));
         match name.map(|(repo, key)| format!("repos.{}.{}", repo.to_lowercase(), key.to_lowercase())) {
@@ -120,7 +121,7 @@ impl Written {
         }
     }
 
-    /// Adds one setting from a variable or a flag: the plain text, or TOML; lists may stand with commas between.
+    /// Adds one setting from a variable or a flag. The value can be TOML or plain text, with commas between list items.
     pub fn read_text(&mut self, name: &str, text: &str, origin: Origin) {
         let Some(key) = keys::find(name) else {
             let what = match &keys::of_section(name)[..] {
@@ -139,7 +140,7 @@ impl Written {
     }
 }
 
-/// A file that is being read.
+/// The state for reading one configuration file.
 struct File<'a> {
     path: Arc<Path>,
     text: &'a str,
@@ -147,7 +148,7 @@ struct File<'a> {
 }
 
 impl File<'_> {
-    /// The settings of a table whose full name is `section`.
+    /// Adds the settings in a TOML table whose full name is `section`.
     fn table(&mut self, section: &str, table: &DeTable<'_>) {
         for (name, value) in table {
             let at = name.span().start;
@@ -220,7 +221,7 @@ fn expected(kind: Kind) -> &'static str {
     }
 }
 
-/// A value of TOML in the form that its key has.
+/// Converts a TOML value, or returns `None` if it does not have the type `kind`.
 fn of_kind(kind: Kind, value: &DeValue<'_>) -> Option<Value> {
     let number = |value: &DeValue<'_>| {
         let number = value.as_integer()?;
@@ -241,7 +242,7 @@ fn of_kind(kind: Kind, value: &DeValue<'_>) -> Option<Value> {
     }
 }
 
-/// A value outside a file: as in TOML, or bare.
+/// Parses a value that does not come from a file. It can use TOML syntax or be unquoted.
 fn read_value(kind: Kind, text: &str) -> Option<Value> {
     let text = text.trim();
     let in_toml = DeValue::parse(text).ok().and_then(|value| of_kind(kind, value.get_ref()));
@@ -278,7 +279,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// As it would stand in a file.
+/// Formats the value in TOML syntax.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let toml = match self {

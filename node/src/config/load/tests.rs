@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// A machine in a folder.
+/// A temporary directory that stands in for a machine's root file system.
 struct Machine(tempfile::TempDir);
 
 impl Machine {
@@ -56,7 +56,7 @@ fn nothing_written_is_a_useful_node() {
     assert_eq!((config.freshness.metadata, config.freshness.package), (Window::Revalidate, Window::Revalidate));
     let permits = |address: &str| {
         let address: IpAddr = address.parse().unwrap();
-        // The machine that this runs on may be in any other network.
+        // Ignore `Neighbours`, because the machine that runs the test can be on any network.
         let is_in = |network: &ClientNetwork| matches!(network, ClientNetwork::Net(net) if net.contains(&address));
         config.clients.allow.iter().any(is_in)
     };
