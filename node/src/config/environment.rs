@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_are_read_as_curl_reads_them() {
+    fn proxy_urls_are_parsed_as_in_curl() {
         for (text, expected) in [
             ("http://proxy.example.org:3128", Ok("http://proxy.example.org:3128")),
             ("http://proxy.example.org:3128/", Ok("http://proxy.example.org:3128")),

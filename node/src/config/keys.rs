@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typing_errors_are_understood() {
+    fn misspelled_key_suggests_the_nearest_one() {
         for (written, meant) in [
             ("lisen", Some("listen")),
             ("listen_on", Some("listen")),

@@ -395,13 +395,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sizes_come_back(bytes in any::<u64>(), shift in 0_u32..50) {
+        fn formatted_size_parses_to_the_same_value(bytes in any::<u64>(), shift in 0_u32..50) {
             let bytes = bytes >> shift << shift.min(20);
             prop_assert_eq!(size(&show_size(bytes)), Some(bytes));
         }
 
         #[test]
-        fn no_text_panics(text in "\\PC{0,30}", near in "[0-9.:/%\\[\\]@a-zGiB -]{0,30}") {
+        fn arbitrary_input_does_not_panic(text in "\\PC{0,30}", near in "[0-9.:/%\\[\\]@a-zGiB -]{0,30}") {
             for text in [&text, &near] {
                 let _ = (size(text), cache_size(text), rate(text), duration(text), window(text), day_window(text));
                 let _ = (client_networks(text), destination(text), parent_proxy(text), base_url(text), seed(text));

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_section_is_no_key() {
+    fn setting_a_section_name_lists_its_keys() {
         for (name, problem) in [
             ("log", "flag --set: `log` is a section; its keys: log.access"),
             (
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn later_ones_win_key_by_key() {
+    fn later_sources_override_earlier_ones_per_key() {
         let mut written = Written::defaults();
         written.read_toml(Path::new("a"), "name = \"a\"\n[clients]\nconnect_ports = [1]\nallow = []");
         written.read_toml(Path::new("b"), "[clients]\nconnect_ports = [0x10, 1_000]");
@@ -393,7 +393,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "\\PC{0,60}", toml in "[\\[\\]a-z.=\"' \n0-9{},#é]{0,60}") {
+        fn arbitrary_input_does_not_panic(text in "\\PC{0,60}", toml in "[\\[\\]a-z.=\"' \n0-9{},#é]{0,60}") {
             for text in [&text, &toml] {
                 problems(text);
                 for kind in [Kind::Text, Kind::Number, Kind::Flag, Kind::Texts, Kind::Numbers] {
@@ -403,7 +403,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_shown_can_be_written(texts in proptest::collection::vec(".*", 0..4)) {
+        fn displayed_value_parses_to_the_same_value(texts in proptest::collection::vec(".*", 0..4)) {
             let value = Value::Texts(texts);
             prop_assert_eq!(read_value(Kind::Texts, &value.to_string()), Some(value));
         }

@@ -46,7 +46,7 @@ fn origin(loaded: &Loaded, key: &str) -> String {
 }
 
 #[test]
-fn nothing_written_is_a_useful_node() {
+fn empty_configuration_gives_working_defaults() {
     let machine = Machine::new();
     let loaded = machine.load(&[]).unwrap();
     let config = &loaded.config;
@@ -87,7 +87,7 @@ fn nothing_written_is_a_useful_node() {
 }
 
 #[test]
-fn every_key_of_the_contract_is_accepted() {
+fn every_documented_key_is_accepted() {
     let loaded = of_text(
         r#"
 name = "lab2"
@@ -161,7 +161,7 @@ access = "json"
 }
 
 #[test]
-fn values_that_mean_nothing_are_named_with_their_place() {
+fn invalid_values_are_reported_with_file_and_line() {
     for (text, problem) in [
         (
             "cache_size = \"many\"",
@@ -248,7 +248,7 @@ fn values_that_mean_nothing_are_named_with_their_place() {
 }
 
 #[test]
-fn a_keyring_that_is_not_there_is_named_with_its_place() {
+fn missing_keyring_gives_a_warning_with_file_and_line() {
     let machine = Machine::new();
     let there = machine.write("lab.asc", "").display().to_string();
     let repo = |name: &str, keyring: &str| {
@@ -261,7 +261,7 @@ fn a_keyring_that_is_not_there_is_named_with_its_place() {
 }
 
 #[test]
-fn a_section_may_be_filled_elsewhere() {
+fn empty_repo_section_can_be_filled_from_the_environment() {
     let machine = Machine::new();
     machine.write("etc/imirror/imirror.toml", "[repos.x]");
     let loaded = machine.load(&[("IMIRROR_REPOS_X_UPSTREAMS", "https://example.org/x")]).unwrap();
@@ -269,7 +269,7 @@ fn a_section_may_be_filled_elsewhere() {
 }
 
 #[test]
-fn files_then_variables_then_flags() {
+fn flags_override_variables_which_override_files() {
     let machine = Machine::new();
     machine.write("etc/imirror/imirror.toml", "name = \"a\"\nlisten = \"[::]:1\"\n[log]\naccess = \"json\"");
     machine.write("etc/imirror/conf.d/20-b.toml", "name = \"c\"");
@@ -293,7 +293,7 @@ fn files_then_variables_then_flags() {
 }
 
 #[test]
-fn an_ordinary_user_has_folders_of_their_own() {
+fn unprivileged_user_gets_xdg_directories() {
     let machine = Machine::new();
     machine.write("etc/imirror/imirror.toml", "name = \"machine\"");
     let of_user =
@@ -316,7 +316,7 @@ fn an_ordinary_user_has_folders_of_their_own() {
 }
 
 #[test]
-fn the_socket_goes_with_a_state_folder_of_its_own() {
+fn socket_defaults_to_a_custom_state_directory() {
     let machine = Machine::new();
     let socket = |variables: &[(&str, &str)]| machine.load(variables).unwrap().config.socket;
     assert_eq!(socket(&[("IMIRROR_STATE_DIR", "/srv/x")]), Path::new("/srv/x/control.sock"));
@@ -324,7 +324,7 @@ fn the_socket_goes_with_a_state_folder_of_its_own() {
 }
 
 #[test]
-fn the_environments_proxy_is_the_default_only() {
+fn environment_proxy_applies_only_if_none_is_configured() {
     let machine = Machine::new();
     let env = [("http_proxy", "proxy.example.org:3128"), ("no_proxy", "localhost, .example.net")];
     let loaded = machine.load(&env).unwrap();
