@@ -1,9 +1,11 @@
-//! Each object once: who fetches it from upstream, and from whom all others read it.
+//! Download leases, which ensure that only one node downloads an object from upstream while the others read from peers.
 //!
-//! The home of a key grants one claim, and gives every other asker a source in the [`Tree`] below the node that fetches. The fetcher
-//! renews its lease at the home and at the deputy, so that the deputy knows of the download when the home dies. A node whose source
-//! fails claims again and names it. A silent home is passed over. When the deputy is silent too, the asker goes upstream alone: a
-//! broken site never breaks a download.
+//! The coordinator of a key grants one lease and assigns every other requester a source in the [`Tree`] rooted at the
+//! lease holder. The holder renews its lease with both the coordinator and the deputy, so the deputy knows about the
+//! download if the coordinator dies. If a node's source fails, the node repeats its request and names that source.
+//!
+//! If the coordinator does not respond, the request goes to the deputy. If the deputy does not respond either, the node
+//! falls back to upstream, so a broken site never breaks a download.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -21,36 +23,38 @@ mod tree;
 
 use tree::Tree;
 
-/// How long a home may take to answer. Its answer may wait behind what its line is sending: going upstream for that costs the site a
-/// second copy.
+/// Timeout for the coordinator's response. The response can be queued behind other traffic on the coordinator's link,
+/// and giving up too early costs the site a duplicate download.
 const PATIENCE: Duration = Duration::from_millis(200);
-/// A timer that fires so much late shows that this machine was asleep: the answer may have come meanwhile.
+/// A timer that fires this late indicates that this machine was suspended. The response may have arrived in the
+/// meantime.
 const OVERSLEPT: Duration = Duration::from_millis(100);
-/// A home that was silent is passed over for so long.
+/// How long an unresponsive coordinator is skipped.
 const SILENCE: Duration = Duration::from_secs(1);
 const RENEW_EVERY: Duration = Duration::from_millis(500);
-/// A lease that is not renewed ends.
+/// A lease expires if it is not renewed within this time.
 const LEASE: Duration = Duration::from_secs(2);
-/// A lease whose download has not got on for this long is not renewed.
+/// A lease is no longer renewed once its download has made no progress for this long.
 const STUCK: Duration = Duration::from_secs(30);
-/// A download that has ended is remembered until all have surely heard who has the object.
+/// How long a finished download is remembered, so that gossip has time to tell all nodes who has the object.
 const AFTERGLOW: Duration = Duration::from_secs(10);
-/// Downloads remembered by a home, and claims open at an asker: more are granted without being remembered.
+/// The limit on the downloads tracked by a coordinator and on a node's pending lease requests. Further requests are
+/// granted without being tracked.
 const DOWNLOADS_MAX: usize = 16 * 1024;
 
-/// The surroundings of the state machine while it acts.
+/// The context for lease and freshness decisions.
 pub(crate) struct Scene<'a> {
     pub(crate) now: Instant,
     pub(crate) own: NodeId,
-    /// Live and connected members that may be homes, this node too unless it drains.
+    /// The nodes that can be coordinators: the live, connected members, and this node unless it is draining.
     pub(crate) homes: &'a [NodeId],
 }
 
-/// Claims asked, leases held, and downloads of which this node is the home.
+/// This node's pending lease requests, the leases that it holds, and the downloads that it coordinates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Claims {
     asked: BTreeMap<Key, Asked>,
-    /// With when each last got on.
+    /// The leases held, each with the time at which its download last made progress.
     leases: BTreeMap<Key, Instant>,
     renew_at: Instant,
     downloads: BTreeMap<Key, Download>,
@@ -60,9 +64,9 @@ pub(crate) struct Claims {
 #[derive(Clone, Debug)]
 struct Asked {
     broken: Option<NodeId>,
-    /// Another node that has the object, as far as this one knows.
+    /// A peer that probably has the object.
     holder: Option<NodeId>,
-    /// The node that was asked; when it is silent, the deputy is.
+    /// The coordinator that received the request. If it does not respond, the request goes to `deputy`.
     home: NodeId,
     deputy: Option<NodeId>,
     until: Instant,
@@ -71,13 +75,13 @@ struct Asked {
 #[derive(Clone, Debug)]
 struct Download {
     tree: Tree,
-    /// The node at the top of the tree has all of the object.
+    /// Whether the node at the root of the tree has the complete object.
     is_whole: bool,
     until: Instant,
 }
 
 impl Scene<'_> {
-    /// The home of `key` and its deputy, but for those that were silent lately.
+    /// Returns the coordinator and the deputy for `key`, skipping nodes that were recently unresponsive.
     fn homes(&self, key: Key, silent: &BTreeMap<NodeId, Instant>) -> (Option<NodeId>, Option<NodeId>) {
         let speaks = |node: &NodeId| silent.get(node).is_none_or(|until| *until <= self.now);
         home_and_deputy(key, self.homes.iter().copied().filter(speaks))
@@ -85,7 +89,8 @@ impl Scene<'_> {
 }
 
 impl Claims {
-    /// This node wants `key`, which at most `holder` has; or following `broken` failed.
+    /// Requests a download lease for `key`. `holder` is a peer that probably has the object, and `broken` is a source
+    /// that has just failed.
     pub(crate) fn claim(
         &mut self,
         scene: &Scene<'_>,
@@ -108,7 +113,8 @@ impl Claims {
         }
     }
 
-    /// A connection broke: what was asked there is asked elsewhere, and nobody is sent there. A download that the peer makes may go on.
+    /// Handles a lost connection. Requests pending at `peer` time out immediately, and `peer` is no longer assigned as
+    /// a source. If `peer` is still downloading from upstream, it keeps its lease.
     pub(crate) fn disconnected(&mut self, now: Instant, peer: NodeId) {
         self.downloads.retain(|_, download| download.tree.fetcher() != peer || !download.is_whole);
         let others = self.downloads.values_mut().filter(|download| download.tree.fetcher() != peer);
@@ -116,7 +122,8 @@ impl Claims {
         self.asked.values_mut().filter(|asked| asked.home == peer).for_each(|asked| asked.until = now);
     }
 
-    /// A peer claims `key`, whose home we are in its eyes; `holder` is another that probably has it.
+    /// Handles a lease request from a peer that regards this node as the coordinator. `holder` is a node that probably
+    /// has the object.
     pub(crate) fn claimed(
         &mut self,
         scene: &Scene<'_>,
@@ -130,7 +137,7 @@ impl Claims {
         out.send(from, Message::Verdict(key, verdict));
     }
 
-    /// A home has answered.
+    /// Handles a coordinator's response to a lease request.
     pub(crate) fn verdict(&mut self, scene: &Scene<'_>, from: NodeId, key: Key, verdict: Verdict, out: &mut Outbox) {
         self.silent_until.remove(&from);
         let is_expected = |asked: &Asked| asked.home == from;
@@ -141,7 +148,7 @@ impl Claims {
         }
     }
 
-    /// A peer is fetching these.
+    /// Renews or registers the leases of a peer that is downloading `keys`.
     pub(crate) fn renewed(&mut self, now: Instant, from: NodeId, keys: &[Key]) {
         for key in keys {
             let Some(download) = self.downloads.get_mut(key) else {
@@ -156,7 +163,7 @@ impl Claims {
         }
     }
 
-    /// A download that this node granted, or is told of, has ended.
+    /// Records, as coordinator or deputy, that the download by `from` has ended.
     pub(crate) fn ended_at(&mut self, now: Instant, from: NodeId, key: Key, stored: bool) {
         if !stored {
             if self.downloads.get(&key).is_some_and(|download| download.tree.fetcher() == from) {
@@ -166,19 +173,19 @@ impl Claims {
         }
         match self.downloads.get_mut(&key).filter(|download| download.tree.fetcher() == from) {
             Some(download) => (download.is_whole, download.until) = (true, now + AFTERGLOW),
-            // It surely has the object, which another that was read from may no longer have.
+            // `from` certainly has the object, whereas the previously recorded source may no longer have it.
             None => self.open(key, Download::whole_at(from, now)),
         }
     }
 
-    /// This node's own download has got on.
+    /// Records progress on one of this node's downloads.
     pub(crate) fn progressed(&mut self, now: Instant, key: Key) {
         if let Some(last) = self.leases.get_mut(&key) {
             *last = now;
         }
     }
 
-    /// This node's own download has ended.
+    /// Releases the lease for one of this node's downloads.
     pub(crate) fn ended(&mut self, scene: &Scene<'_>, key: Key, stored: bool, out: &mut Outbox) {
         self.asked.remove(&key);
         if self.leases.remove(&key).is_some() {
@@ -186,8 +193,8 @@ impl Claims {
         }
     }
 
-    /// This node has taken a copy for another. Gossip of it may take seconds in a large site, and whom it was taken from may be gone before:
-    /// until then who claims it is sent here.
+    /// Tells the coordinator that this node has copied `key`, so that requesters are directed here. In a large site,
+    /// gossip can take seconds, and the original holder may leave before it completes.
     pub(crate) fn taken(&mut self, scene: &Scene<'_>, key: Key, out: &mut Outbox) {
         self.report_ended(scene, key, true, out);
     }
@@ -203,12 +210,13 @@ impl Claims {
         }
     }
 
-    /// Members came or went: new homes should hear of this node's downloads at once.
+    /// Schedules an immediate renewal after a membership change, so that new coordinators learn of this node's
+    /// downloads.
     pub(crate) fn homes_changed(&mut self, now: Instant) {
         self.renew_at = self.renew_at.min(now);
     }
 
-    /// A member is gone: what it fetched is free to be claimed.
+    /// Releases the leases of a member that is gone and removes it from all download trees.
     pub(crate) fn gone(&mut self, node: NodeId) {
         self.downloads.retain(|_, download| download.tree.fetcher() != node);
         self.downloads.values_mut().for_each(|download| download.tree.remove(node));
@@ -234,13 +242,14 @@ impl Claims {
         }
     }
 
-    /// Forgets what has expired; once a second will do.
+    /// Drops expired state. Calling this once per second is enough.
     pub(crate) fn tidy(&mut self, now: Instant) {
         self.downloads.retain(|_, download| now < download.until);
         self.silent_until.retain(|_, until| now < *until);
     }
 
-    /// The home was silent: ask the deputy, or else go alone.
+    /// Handles a coordinator timeout: sends the request to the deputy, or proceeds without a coordinator if none is
+    /// left.
     fn pass_over(&mut self, scene: &Scene<'_>, key: Key, out: &mut Outbox) {
         let Some(asked) = self.asked.remove(&key) else {
             return;
@@ -257,7 +266,7 @@ impl Claims {
             }
             None => {
                 if asked.holder.is_none() {
-                    // Not shared, but told as soon as somebody listens.
+                    // Record a lease anyway, so that a coordinator learns of the download as soon as one is reachable.
                     self.lease(scene, key, out);
                 }
                 out.push(alone(key, asked.holder));
@@ -268,7 +277,8 @@ impl Claims {
     fn settle(&mut self, scene: &Scene<'_>, key: Key, verdict: Verdict, holder: Option<NodeId>, out: &mut Outbox) {
         match (verdict, holder) {
             (Verdict::Follow(peer), _) if peer != scene.own => out.push(Output::Follow { key, peer }),
-            // The home has not heard of the holder yet. It sends others here, who get it as it comes.
+            // The coordinator does not know about the holder yet. It will direct other nodes here, and this node relays
+            // the data as it arrives.
             (_, Some(peer)) => out.push(Output::Follow { key, peer }),
             _ => {
                 self.lease(scene, key, out);
@@ -277,7 +287,7 @@ impl Claims {
         }
     }
 
-    /// Holds a lease, and tells home and deputy.
+    /// Records a lease held by this node, and notifies the coordinator and the deputy.
     fn lease(&mut self, scene: &Scene<'_>, key: Key, out: &mut Outbox) {
         if self.leases.len() >= DOWNLOADS_MAX {
             return;
@@ -317,7 +327,7 @@ impl Claims {
         }
     }
 
-    /// The home's answer to `asker`. `holder` is another node that probably has the object.
+    /// Decides a lease request from `asker`, as coordinator. `holder` is a node that probably has the object.
     fn judge(
         &mut self,
         scene: &Scene<'_>,
@@ -330,7 +340,7 @@ impl Claims {
         if self.downloads.get(&key).is_some_and(|download| download.until <= now) {
             self.downloads.remove(&key);
         }
-        // A node that followed in vain is not sent to the next that may not have it either.
+        // After a failed source, do not send the requester to another node that may not have the object either.
         if let Some(holder) = holder.filter(|_| broken.is_none() && !self.downloads.contains_key(&key)) {
             self.open(key, Download::whole_at(holder, now));
         }
@@ -353,7 +363,7 @@ impl Claims {
     }
 }
 
-/// The asker's own decision when no home answers.
+/// Returns the fallback when no coordinator responds: read from `holder` if there is one, otherwise from upstream.
 fn alone(key: Key, holder: Option<NodeId>) -> Output {
     holder.map_or(Output::Granted { key, shared: false }, |peer| Output::Follow { key, peer })
 }

@@ -1,8 +1,8 @@
-//! The state machine of a node: joins the parts, and is all that a driver sees.
+//! The state machine of a node. It combines all protocol components and is the only interface that a driver uses.
 //!
-//! A driver calls [`Cluster::handle`] with whatever happens, then [`Cluster::poll_output`] until there is nothing more to do, then
-//! sleeps until [`Cluster::poll_deadline`] or the next event. No call fails: what a peer does wrong is an output. The work and the
-//! memory of each call are bounded, and the same seed and inputs bring about the same outputs.
+//! A driver passes each event to [`Cluster::handle`], calls [`Cluster::poll_output`] until it returns `None`, and then
+//! sleeps until [`Cluster::poll_deadline`] or the next event. No call can fail; a peer's misbehaviour is reported as an
+//! output. Each call uses bounded time and memory, and the same seed and inputs always produce the same outputs.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -50,39 +50,43 @@ use placements::Placements;
 use profile::Profile;
 use reflection::Reflections;
 
-/// Housekeeping.
+/// The housekeeping interval.
 const TICK: Duration = Duration::from_secs(1);
-/// Dials and questions that could not be made are thought over no more often.
+/// The minimum interval between timer-driven checks for due dials and inventory requests.
 const RETHINK: Duration = Duration::from_millis(50);
-/// News of whom to dial or to ask is gathered for so long: each look at all peers costs, and at a cold start there is news all the time.
+/// Events that can trigger dials or inventory requests are batched for this long. Each check of all peers costs CPU
+/// time, and at a cold start such events arrive constantly.
 const GATHER: Duration = Duration::from_millis(5);
-/// A node that has just started gives those it knows of so long to answer before it goes upstream: they may have it.
+/// A newly started node waits up to this long for its known peers before it downloads from upstream, because they may
+/// have the object.
 const YOUTH: Duration = Duration::from_secs(1);
-/// Housekeeping so late means that the node was asleep. The others may have taken it for dead and gone on without it, which it hears
-/// from them at once; until then it claims nothing.
+/// Housekeeping that runs this late indicates that the node was suspended. Peers may have declared it dead, which it
+/// learns within `COMPOSURE`. Until then, it holds back lease requests.
 const OVERSLEPT: Duration = Duration::from_millis(700);
 const COMPOSURE: Duration = Duration::from_millis(50);
-/// Claims held meanwhile.
+/// The maximum number of lease requests held back after a start or a suspension.
 const HELD_MAX: usize = 1024;
-/// Package names whose demand is counted.
+/// The maximum number of package names for which requests are counted.
 const NAMES_MAX: usize = 8192;
 
 /// Settings of a node that do not change while it runs.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The node's name for people; the first 64 bytes are sent.
+    /// The node's display name. Only the first 64 bytes are sent.
     pub name: String,
-    /// The TCP port at which it serves clients. Zero: the port of its addresses.
+    /// The TCP port on which the node serves clients, or zero if it is the port in `addresses`.
     pub client_port: u16,
-    /// Addresses at which this node can be reached, best first; the first four are sent.
+    /// Addresses at which this node can be reached, best first. Only the first four are sent.
     pub addresses: Vec<SocketAddr>,
-    /// Dialled until connected, for ever; the first 256 count.
+    /// Addresses that are dialled until they connect, with no retry limit. Only the first 256 are used.
     pub seeds: Vec<SocketAddr>,
-    /// How many copies of an object the site makes by itself, at most. One: none but the first.
+    /// The maximum number of copies of an object that the site creates automatically. A value of 1 disables
+    /// replication.
     pub copies_max: usize,
-    /// Upper bound for the tables of all peers' inventories, in bytes; each key of each peer takes some two and a half.
+    /// The memory limit for the copies of all peers' inventories, in bytes. Each key of each peer takes about 2.5
+    /// bytes.
     pub mirrors_bytes_max: usize,
-    /// The versions of the protocol that this node speaks. Others than the default only for tests.
+    /// The protocol versions that this node supports. Only tests change the default.
     pub speaks: RangeInclusive<u16>,
 }
 
@@ -100,68 +104,69 @@ impl Default for Config {
     }
 }
 
-/// One node's part in the site.
+/// The protocol state of one node.
 pub struct Cluster {
     own: NodeId,
     config: Config,
     now: Instant,
     random: Random,
     out: Outbox,
-    /// Complaints of the parts about peers, to be counted before they are passed on.
+    /// Reports of peer misbehaviour from the components, which are counted as offences before they go to the driver.
     suspicions: Outbox,
 
     peers: Peers,
     dialling: Dialling,
     dial_at: Instant,
-    /// When it was last thought over whom to dial.
+    /// When due dials were last checked.
     dialled_at: Instant,
     membership: Membership,
-    /// Live members, connected and not leaving, and this node unless it leaves: who may be the home of a key. In order.
+    /// The nodes that can be coordinators, sorted: all live, connected members and this node, except those that are
+    /// draining.
     homes: Vec<NodeId>,
-    /// Nodes that were members, with since when they are not: what they held is remembered for a while.
+    /// Former members and when they left. Their inventories are kept for a while in case they return.
     departed: BTreeMap<NodeId, Instant>,
     /// Names of the other nodes, and the addresses at which they serve clients.
     profiles: BTreeMap<NodeId, Profile>,
-    /// Clients that were set up here.
+    /// The node assigned to each client that was set up through this node.
     placements: Placements,
-    /// Connections with who has this node's key.
+    /// Connections on which the peer presented this node's own certificate.
     reflections: Reflections,
-    /// How often others have heard of a greater life of this node than it has lived.
+    /// Counts how often peers have reported a higher incarnation of this node than its current one.
     usurped: Counter,
-    /// Bytes of member lists that may still be sent.
+    /// The remaining budget for sending member lists, in bytes.
     lists: usize,
 
     inventory: Inventory,
-    /// This node's own head as last told.
+    /// The status summary that this node advertises.
     head: Head,
-    /// When to tell the next, if there is news.
+    /// When to publish the next `Head`, if there are unpublished changes.
     head_at: Option<Instant>,
-    /// When the last was told.
+    /// When the last `Head` was published.
     head_sent_at: Instant,
     heads: Heads,
     mirrors: Mirrors,
     ask_at: Instant,
-    /// When it was last thought over whom to ask.
+    /// When due inventory requests were last checked.
     asked_at: Instant,
     health: Health,
 
     claims: Claims,
-    /// Claims of the first moments, and until when they are held back at most.
+    /// The lease requests held back after a start or a suspension, until `young_until` at the latest.
     held: Vec<(Key, Option<NodeId>)>,
     young_until: Instant,
-    /// Whether somebody has told this node who the members are.
+    /// Whether this node has received a member list, or has found that its list matches a peer's.
     introduced: bool,
     confirmations: Confirmations,
     forgetting: Forgetting,
     uplink: Uplink,
     left_alone: LeftAlone,
     replication: Replication,
-    /// Copies that this node takes, with who asked for them.
+    /// The objects that this node is copying, each with the node that requested the copy.
     copying: BTreeMap<Key, NodeId>,
-    /// Objects that this node, leaving, offers to others.
+    /// The objects that this node is handing over while it drains.
     offers: BTreeMap<Key, copies::Offer>,
     names: Popularity<Vec<u8>>,
-    /// The packages that are most asked for at other nodes, with the time of each report.
+    /// The most requested packages on other nodes, with the time of each report.
     tops: BTreeMap<NodeId, (Tops, Instant)>,
 
     tick_at: Instant,
@@ -170,8 +175,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A node that knows nobody yet. `incarnation` is greater than that of its life before: the milliseconds of the wall clock, say;
-    /// `seed` is for choosing among peers and for jitter.
+    /// Creates a node that knows no peers yet. `incarnation` must be higher than in the node's previous run, for
+    /// example the wall-clock time in milliseconds. `seed` is used for choosing peers and for jitter.
     pub fn new(mut config: Config, own: NodeId, incarnation: Incarnation, seed: u64, now: Instant) -> Self {
         config.addresses.truncate(ADDRESSES_MAX);
         config.seeds.truncate(256);
@@ -192,7 +197,7 @@ impl Cluster {
             draining: false,
             bytes: 0,
         };
-        // New peers learn the own head when they are met, so that only a later one is news.
+        // Peers receive the initial `Head` when they connect, so only later versions need to be gossiped.
         let mut heads = Heads::default();
         heads.learn(now, head, 0);
         let tick_at = now + random.jitter(TICK / 2);
@@ -243,7 +248,8 @@ impl Cluster {
         }
     }
 
-    /// Takes in what has happened, and does what is due. `now` never goes back; where it does all the same it stands still.
+    /// Processes one input and runs the timers that are due. If `now` is earlier than in a previous call, the previous
+    /// time is used.
     pub fn handle(&mut self, now: Instant, input: Input) {
         self.now = now.max(self.now);
         if self.left {
@@ -257,12 +263,13 @@ impl Cluster {
         self.advance();
     }
 
-    /// The next thing for the driver to do; to be called until `None` after each [`Self::handle`].
+    /// Returns the next output for the driver. After each [`Self::handle`], call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop()
     }
 
-    /// When to call [`Self::handle`] with [`Input::Tick`] at the latest. `None`: never again.
+    /// Returns when [`Self::handle`] must next be called, with [`Input::Tick`] if nothing else happens. Returns `None`
+    /// once the node has left the site.
     pub fn poll_deadline(&self) -> Option<Instant> {
         let deadlines = [
             Some(self.tick_at),
@@ -286,7 +293,8 @@ impl Cluster {
         match input {
             Input::Tick => {}
             Input::Discovered { address, peer } => {
-                // A node that announces this node's id from another address may have a copy of its key.
+                // Dial even if the announcement carries this node's ID: another node may have a copy of its private
+                // key.
                 if !self.config.addresses.contains(&address) {
                     self.dialling.discovered(now, self.own, address, peer);
                 }
@@ -338,7 +346,7 @@ impl Cluster {
         }
     }
 
-    /// Does what is due.
+    /// Runs the timers and deferred work that are due.
     fn advance(&mut self) {
         let now = self.now;
         let events = self.membership.advance(now);
@@ -363,7 +371,7 @@ impl Cluster {
         }
     }
 
-    /// Asks the homes, unless this node is so young that it can't know them yet.
+    /// Sends the held lease requests to their coordinators, unless this node has not learned about the site yet.
     fn claim(&mut self) {
         if self.held.is_empty() || (self.is_young() && self.held.len() < HELD_MAX) {
             return;
@@ -375,7 +383,8 @@ impl Cluster {
         }
     }
 
-    /// Whether there are others, by all that this node has heard, of whom it does not know yet what they have.
+    /// Returns whether this node has just started or resumed and is still waiting for the member list or a peer's
+    /// inventory.
     fn is_young(&self) -> bool {
         if self.now >= self.young_until || !self.dialling.is_hopeful() {
             return false;
@@ -384,7 +393,7 @@ impl Cluster {
         !self.introduced || self.membership.live().keys().any(unknown)
     }
 
-    /// Once a second.
+    /// Runs the housekeeping tasks, once per second.
     fn tick(&mut self) {
         let now = self.now;
         self.tick_at = now + TICK;

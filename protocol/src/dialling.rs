@@ -1,4 +1,5 @@
-//! Which addresses to connect to, and when: those discovered until they turn out to be members, those of members until connected.
+//! Decides which addresses to dial and when. Discovered addresses and the addresses of members are retried until the
+//! peer is connected.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -10,54 +11,55 @@ use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::time::Instant;
 
-/// Dials open at once: more at a time lose packets to each other.
+/// The maximum number of concurrent dials. More simultaneous handshakes cause packet loss.
 const OPEN_MAX: usize = 16;
-/// Addresses that nobody is known to live at: anyone on the LAN can announce more.
+/// The maximum number of unverified addresses. Any host on the LAN can announce addresses.
 const UNKNOWN_MAX: usize = 256;
-/// Addresses in all.
+/// The maximum total number of addresses.
 const ADDRESSES_MAX: usize = 8192;
 const FIRST_RETRY: Duration = Duration::from_millis(500);
-/// For some minutes: a site that falls apart should soon be one again.
+/// The longest retry delay during the first `PERSISTENT` failures. It is short so that a partitioned site reconnects
+/// quickly.
 const LATER_RETRY: Duration = Duration::from_secs(8);
 const PERSISTENT: u32 = 60;
 const LAST_RETRY: Duration = Duration::from_secs(60);
-/// A dial that the driver has not answered by then is taken for failed.
+/// A dial is considered failed if the driver reports no result within this time.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Between dials to two addresses of one peer (RFC 8305, section 5). Of connections made at once the two sides may each see another come last, keep
-/// that, and close the one that the other side keeps.
+/// The delay between dials to two addresses of one peer (RFC 8305, section 5). With simultaneous connections, the two
+/// sides could disagree about which is newest, and each would close the one that the other keeps.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Addresses at which this node has met itself.
+/// The maximum number of remembered addresses at which this node has reached itself.
 const OWN_MAX: usize = 64;
-/// An address not heard of for this long, and not connected to, is forgotten.
+/// An address is dropped if it has not been reported for this long and its peer is not connected.
 const STALE: Duration = Duration::from_secs(3600);
-/// The higher id lets the lower one dial first, so that most pairs dial once.
+/// The node with the higher ID waits this long before dialling, so that most pairs of nodes dial only once.
 const COURTESY: Duration = Duration::from_millis(400);
 
-/// A candidate that is connected when its turn comes is looked at again after this.
+/// If an address is due while its peer is connected, it is checked again after this time.
 const LOOK_AGAIN: Duration = Duration::from_secs(60);
 
-/// The addresses known.
+/// The known addresses and their dial schedule.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dialling {
     candidates: BTreeMap<SocketAddr, Candidate>,
     /// The addresses of each peer.
     homes: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// Those that nobody is known to live at, by when they were last heard of.
+    /// The unverified addresses, ordered by when they were last reported.
     unknown: Schedule<SocketAddr>,
-    /// When each is to be dialled, or looked at again.
+    /// When each address is next dialled or checked.
     due: Schedule<SocketAddr>,
-    /// Dials that the driver has not answered yet, and until when it is waited for.
+    /// The dials for which the driver has not reported a result, with their deadlines.
     open: BTreeMap<SocketAddr, Instant>,
     own: BTreeSet<SocketAddr>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
-    /// The node that lives there, as far as is known.
+    /// The node at this address, if known.
     peer: Option<NodeId>,
-    /// Whether a member or a certificate said so, and not just anybody.
+    /// Whether `peer` comes from a member or a certificate rather than from an unauthenticated announcement.
     proven: bool,
-    /// Configured: never forgotten.
+    /// Whether the address is configured as a seed. Seeds never expire.
     seed: bool,
     failures: u32,
     next: Instant,
@@ -65,12 +67,12 @@ struct Candidate {
 }
 
 impl Dialling {
-    /// An address from the configuration.
+    /// Adds a seed address from the configuration.
     pub(crate) fn seed(&mut self, now: Instant, address: SocketAddr) {
         self.put(address, Some(Candidate { seed: true, ..Candidate::new(now, None) }));
     }
 
-    /// Somebody may be reached at `address`, perhaps `peer`.
+    /// Adds an unverified address from discovery. `peer` is the node that is reported to be there.
     pub(crate) fn discovered(&mut self, now: Instant, own: NodeId, address: SocketAddr, peer: Option<NodeId>) {
         if self.own.contains(&address) {
             return;
@@ -81,7 +83,7 @@ impl Dialling {
             if !candidate.proven && peer.is_some() {
                 candidate.peer = peer;
             }
-            // It has just been announced again, so it may be back.
+            // The address was announced again, so the node may be back. Retry soon.
             candidate.next = candidate.next.min(now + FIRST_RETRY);
             self.put(address, Some(candidate));
             return;
@@ -95,7 +97,7 @@ impl Dialling {
         self.put(address, Some(Candidate { next, ..Candidate::new(now, peer) }));
     }
 
-    /// `peer` may be reached at `address`: a member says so.
+    /// Adds an address of `peer` that a member has reported.
     pub(crate) fn lives_at(&mut self, now: Instant, own: NodeId, peer: NodeId, address: SocketAddr) {
         if self.own.contains(&address) || peer == own || !self.has_room(address) {
             return;
@@ -106,7 +108,7 @@ impl Dialling {
         self.put(address, Some(Candidate { peer: Some(peer), proven: true, heard: now, ..candidate }));
     }
 
-    /// `peer` answered at `address`.
+    /// Records a successful dial to `peer` at `address`.
     pub(crate) fn connected(&mut self, now: Instant, peer: NodeId, address: SocketAddr) {
         self.open.remove(&address);
         if self.has_room(address) {
@@ -119,12 +121,12 @@ impl Dialling {
         self.candidates.len() < ADDRESSES_MAX || self.candidates.contains_key(&address)
     }
 
-    /// A connection broke: try again soon, wherever the peer was last known.
+    /// Schedules a quick retry of all known addresses of a peer whose connection was lost.
     pub(crate) fn disconnected(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
         self.change_all(peer, |candidate| candidate.next = now + random.jitter(FIRST_RETRY / 4));
     }
 
-    /// Nobody answered. Returns who should have.
+    /// Records a failed dial and schedules a retry. Returns the peer that was expected at `address`.
     pub(crate) fn failed(&mut self, now: Instant, address: SocketAddr, random: &mut Random) -> Option<NodeId> {
         let candidate = *self.candidates.get(&address)?;
         self.open.remove(&address);
@@ -135,7 +137,7 @@ impl Dialling {
         candidate.peer
     }
 
-    /// `peer` has just been heard of as alive: what failed before is forgotten.
+    /// Resets the backoff for `peer`, which has just been reported alive.
     pub(crate) fn hurry(&mut self, now: Instant, own: NodeId, peer: NodeId) {
         let next = now + courtesy(own, peer);
         self.change_all(peer, |candidate| {
@@ -144,12 +146,12 @@ impl Dialling {
         });
     }
 
-    /// A peer is not to be dialled before `until`.
+    /// Prevents dials to `peer` before `until`.
     pub(crate) fn postpone(&mut self, peer: NodeId, until: Instant) {
         self.change_all(peer, |candidate| candidate.next = candidate.next.max(until));
     }
 
-    /// This node itself answered at `address`.
+    /// Records that `address` belongs to this node, so that it is not dialled again.
     pub(crate) fn is_own(&mut self, address: SocketAddr) {
         self.put(address, None);
         if self.own.len() < OWN_MAX {
@@ -157,7 +159,7 @@ impl Dialling {
         }
     }
 
-    /// Forgets what nobody has spoken of for long; once in a while will do.
+    /// Drops stale addresses. Calling this occasionally is enough.
     pub(crate) fn tidy(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
         let stale = |candidate: &Candidate| {
             !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.heard) >= STALE
@@ -166,17 +168,17 @@ impl Dialling {
         stale.collect::<Vec<_>>().into_iter().for_each(|address| self.put(address, None));
     }
 
-    /// Whether there is an address at which nobody has failed to answer yet.
+    /// Returns whether there is an address without a failed dial.
     pub(crate) fn is_hopeful(&self) -> bool {
         self.candidates.values().any(|candidate| candidate.failures == 0)
     }
 
-    /// The addresses at which `peer` may be reached.
+    /// Returns the known addresses of `peer`.
     pub(crate) fn addresses_of(&self, peer: NodeId) -> impl Iterator<Item = SocketAddr> {
         self.homes.get(&peer).into_iter().flatten().copied()
     }
 
-    /// The addresses to dial now.
+    /// Returns the addresses to dial now, and marks those dials as open.
     pub(crate) fn due(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) -> Vec<SocketAddr> {
         let late: Vec<SocketAddr> =
             self.open.iter().filter(|(_, until)| **until <= now).map(|(address, _)| *address).collect();
@@ -201,7 +203,7 @@ impl Dialling {
         dials
     }
 
-    /// When another address of `peer` may be dialled, if one has just been.
+    /// Returns when the next address of `peer` can be dialled, or `None` if no delay is needed.
     fn next_attempt(&self, now: Instant, peer: NodeId) -> Option<Instant> {
         let is_its = |address: &SocketAddr| self.candidates.get(address).is_some_and(|known| known.peer == Some(peer));
         let left = self.open.iter().filter(|(address, _)| is_its(address)).map(|(_, until)| until.since(now)).max()?;
@@ -209,7 +211,7 @@ impl Dialling {
         (!wait.is_zero()).then(|| now + wait)
     }
 
-    /// When to ask again whom to dial.
+    /// Returns when `due` should be called again.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let due = self.due.next().filter(|_| self.open.len() < OPEN_MAX);
         self.open.values().copied().chain(due).min()
@@ -224,7 +226,8 @@ impl Dialling {
         }
     }
 
-    /// Replaces the record of an address, or removes it. All changes come through here, so that the derived tables stay right.
+    /// Replaces or removes the record of an address. All changes must use this function, which keeps the derived tables
+    /// consistent.
     fn put(&mut self, address: SocketAddr, candidate: Option<Candidate>) {
         let before = match candidate {
             Some(candidate) => self.candidates.insert(address, candidate),
@@ -308,7 +311,7 @@ mod tests {
         assert!(dialling.due(at(9000), |_| false).is_empty(), "nothing was said of it");
         dialling.disconnected(at(9000), peer, &mut random);
         assert_eq!(dialling.due(at(9200), |_| false), [address(1)]);
-        // Even had nobody said that the connection is no more.
+        // The address is eventually dialled again even if the disconnection is never reported.
         dialling.connected(at(9300), peer, address(1));
         assert!(dialling.due(at(9300), |_| true).is_empty());
         assert_eq!(dialling.due(at(69_300), |_| false), [address(1)]);

@@ -1,9 +1,9 @@
-//! A peer's inventory in two bytes a key: a table of short fingerprints in buckets.
+//! A compact copy of a peer's inventory: a table of 16-bit fingerprints that needs a little over two bytes per key.
 //!
-//! A key's hash names a page, a bucket in the page and a 16-bit remainder; the table keeps the remainders of a bucket sorted and
-//! all buckets of a page in one row. With at most twelve remainders a bucket, a key that is not there is taken for one that is in
-//! 12 of 65,536 cases, at a little over two bytes a key. Removing is exact as long as only what was inserted is removed, and pages
-//! of the same geometry can be compared by a check sum. A table can't grow: its owner sends a larger one.
+//! A key's hash determines a page, a bucket in that page, and a 16-bit remainder. Each page stores its buckets
+//! contiguously, with the remainders of each bucket sorted. With up to twelve remainders per bucket, the false positive
+//! rate is at most 12 in 65,536. Removal is exact as long as only inserted hashes are removed. Pages of the same
+//! geometry can be compared by checksum. A table cannot grow; it is replaced by a larger one fetched from the peer.
 
 use alloc::boxed::Box;
 use alloc::vec;
@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 
 use crate::random::mix;
 
-/// A multiset of 64-bit hashes, remembered approximately.
+/// An approximate multiset of 64-bit hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
     geometry: Geometry,
@@ -19,37 +19,37 @@ pub struct Table {
     len: usize,
 }
 
-/// The shape of a table: both sides of a transfer must use the same.
+/// The dimensions of a table. Both sides of a transfer must use the same geometry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
-    /// The number of pages is two to this power, at most [`Geometry::PAGE_BITS_MAX`].
+    /// The base-2 logarithm of the number of pages, at most [`Geometry::PAGE_BITS_MAX`].
     pub page_bits: u8,
-    /// Buckets in each page, at least 1 and at most [`Geometry::BUCKETS_MAX`].
+    /// The number of buckets per page, from 1 to [`Geometry::BUCKETS_MAX`].
     pub buckets: u16,
 }
 
 /// A part of a table: the unit of transfer, audit and repair.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// How many remainders each bucket has.
+    /// The number of remainders in each bucket.
     counts: Box<[u8]>,
-    /// Bucket after bucket, sorted within each.
+    /// The remainders of all buckets in bucket order, sorted within each bucket.
     remainders: Vec<u16>,
-    /// XOR over the mixed hashes of what is in the page.
+    /// The XOR of the mixed hashes in this page.
     sum: u64,
 }
 
-/// How many remainders a bucket has on average when a new table is filled, and when it counts as outgrown.
+/// The average number of remainders per bucket in a new table. Above `LOAD_MAX`, the table must be replaced.
 const LOAD_NEW: usize = 8;
 const LOAD_MAX: usize = 12;
 
 impl Geometry {
-    /// More pages would not make the work per page smaller for any inventory that is permitted.
+    /// The upper limit for `page_bits`. It gives enough pages for the largest permitted inventory.
     pub const PAGE_BITS_MAX: u8 = 8;
-    /// With [`Self::PAGE_BITS_MAX`] this makes room for some twelve million keys.
+    /// The upper limit for `buckets`. With [`Self::PAGE_BITS_MAX`], a table can hold about twelve million keys.
     pub const BUCKETS_MAX: u16 = 4096;
 
-    /// The shape for `count` keys and half as many again.
+    /// Returns a geometry for `count` keys with 50% headroom.
     pub fn fitting(count: u64) -> Self {
         let count = usize::try_from(count).unwrap_or(usize::MAX).max(64);
         let page_bits = (count / 1024).checked_ilog2().map_or(0, |bits| (bits + 1).min(u32::from(Self::PAGE_BITS_MAX)));
@@ -57,23 +57,23 @@ impl Geometry {
         Self { page_bits: page_bits as u8, buckets: buckets as u16 }
     }
 
-    /// Whether these numbers, which may come from a peer, make a table.
+    /// Returns whether the dimensions are within bounds. Check this for every geometry received from a peer.
     pub const fn is_valid(self) -> bool {
         self.page_bits <= Self::PAGE_BITS_MAX && self.buckets >= 1 && self.buckets <= Self::BUCKETS_MAX
     }
 
-    /// The number of pages.
+    /// Returns the number of pages.
     pub const fn pages(self) -> usize {
         1 << self.page_bits
     }
 
-    /// The page that `hash` belongs to.
+    /// Returns the index of the page that `hash` belongs to.
     pub const fn page_of(self, hash: u64) -> usize {
-        // In two steps, because shifting by 64 is not defined.
+        // Shift in two steps, because a shift by 64 would overflow.
         (hash >> 1 >> (63 - self.page_bits)) as usize
     }
 
-    /// The first hash and the last that belong to `page`.
+    /// Returns the first and the last hash that belong to `page`.
     pub const fn hashes_of(self, page: usize) -> (u64, u64) {
         let width = u64::MAX >> self.page_bits;
         let first = if self.page_bits == 0 { 0 } else { (page as u64) << (64 - self.page_bits) };
@@ -87,27 +87,27 @@ impl Geometry {
 }
 
 impl Table {
-    /// An empty table for about `count` keys. `geometry` must be valid.
+    /// Creates an empty table. `geometry` must be valid.
     pub fn new(geometry: Geometry) -> Self {
         debug_assert!(geometry.is_valid(), "geometries from outside are checked at the wire");
         Self { geometry, pages: vec![Page::default(); geometry.pages()], len: 0 }
     }
 
-    /// Remembers `hash` once more. False, and nothing done, when its bucket is full, which random hashes never bring about.
+    /// Adds one occurrence of `hash`. Returns false if its bucket is full, which does not happen with random hashes.
     pub fn insert(&mut self, hash: u64) -> bool {
         let inserted = self.pages[self.geometry.page_of(hash)].insert(self.geometry, hash);
         self.len += usize::from(inserted);
         inserted
     }
 
-    /// Forgets `hash` once. False, and nothing done, when it is not there.
+    /// Removes one occurrence of `hash`. Returns false if the table does not contain it.
     pub fn remove(&mut self, hash: u64) -> bool {
         let removed = self.pages[self.geometry.page_of(hash)].remove(self.geometry, hash);
         self.len -= usize::from(removed);
         removed
     }
 
-    /// Puts a page that the owner sent in the place of the one at `index`. False, and nothing done, when there is no such place.
+    /// Replaces the page at `index` with one received from the peer. Returns false if `index` is out of range.
     pub fn replace(&mut self, index: usize, page: Page) -> bool {
         let Some(place) = self.pages.get_mut(index) else {
             return false;
@@ -117,37 +117,38 @@ impl Table {
         true
     }
 
-    /// Whether `hash` is there: certain when false, else wrong in at most 2 of 10,000 cases.
+    /// Returns whether the table contains `hash`. There are no false negatives, and at most 2 false positives in 10,000
+    /// lookups.
     pub fn contains(&self, hash: u64) -> bool {
         self.pages[self.geometry.page_of(hash)].contains(self.geometry, hash)
     }
 
-    /// The check sum of the page at `index`, zero where there is none.
+    /// Returns the checksum of the page at `index`, or zero if `index` is out of range.
     pub fn sum(&self, index: usize) -> u64 {
         self.pages.get(index).map_or(0, |page| page.sum)
     }
 
-    /// Keys remembered.
+    /// Returns the number of hashes in the table.
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether nothing is remembered.
+    /// Returns whether the table is empty.
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The shape of this table.
+    /// Returns the dimensions of the table.
     pub const fn geometry(&self) -> Geometry {
         self.geometry
     }
 
-    /// Whether false answers have become likelier than promised, so that a larger table should take its place.
+    /// Returns whether the table is too full to keep its false positive rate and should be replaced by a larger one.
     pub const fn outgrown(&self) -> bool {
         self.len > self.geometry.pages() * self.geometry.buckets as usize * LOAD_MAX
     }
 
-    /// Memory in use, in bytes.
+    /// Returns the memory used by the table, in bytes.
     pub fn bytes(&self) -> usize {
         let page = |page: &Page| size_of::<Page>() + page.counts.len() + page.remainders.capacity() * 2;
         self.pages.iter().map(page).sum::<usize>() + size_of::<Self>()
@@ -155,7 +156,7 @@ impl Table {
 }
 
 impl Page {
-    /// The page of the given hashes, all of which must belong to it.
+    /// Builds a page from `hashes`, which must all belong to the same page.
     pub fn of(geometry: Geometry, hashes: impl IntoIterator<Item = u64>) -> Self {
         let mut page = Self::default();
         for hash in hashes {
@@ -164,8 +165,8 @@ impl Page {
         page
     }
 
-    /// A page that a peer described: `counts` of remainders for each bucket, the `remainders` as pairs of bytes, little end first.
-    /// `None` when the parts don't fit each other or the geometry.
+    /// Builds a page from its wire form. `counts` has the number of remainders in each bucket, and `remainders` has
+    /// little-endian 16-bit values. Returns `None` if the parts are inconsistent with each other or with `geometry`.
     pub fn from_parts(geometry: Geometry, counts: &[u8], remainders: &[u8], sum: u64) -> Option<Self> {
         let total: usize = counts.iter().map(|count| usize::from(*count)).sum();
         let bucketed = counts.len() == usize::from(geometry.buckets) || counts.is_empty();
@@ -185,7 +186,7 @@ impl Page {
         Some(Self { counts: counts.into(), remainders, sum })
     }
 
-    /// Returns the parts that [`Self::from_parts`] makes a page of: counts, remainders, check sum.
+    /// Returns the counts, remainders and checksum in the form that [`Self::from_parts`] accepts.
     pub fn parts(&self) -> (&[u8], Vec<u8>, u64) {
         let remainders = self.remainders.iter().flat_map(|remainder| remainder.to_le_bytes()).collect();
         (&self.counts, remainders, self.sum)
@@ -200,7 +201,7 @@ impl Page {
             return false;
         }
         if self.remainders.len() == self.remainders.capacity() {
-            // Doubling would cost more memory than all else here.
+            // Grow in small steps, because doubling the capacity would dominate the table's memory use.
             self.remainders.reserve_exact(self.remainders.len() / 8 + 8);
         }
         let remainder = hash as u16;
@@ -227,7 +228,7 @@ impl Page {
         self.remainders[start..end].contains(&(hash as u16))
     }
 
-    /// The bucket of `hash` and where its remainders begin and end.
+    /// Returns the bucket of `hash`, and the start and end of that bucket in `remainders`.
     fn bucket(&self, geometry: Geometry, hash: u64) -> (usize, usize, usize) {
         let bucket = geometry.bucket_of(hash);
         let Some(count) = self.counts.get(bucket) else {
@@ -238,7 +239,7 @@ impl Page {
     }
 }
 
-/// The contribution of one hash to the check sum of its page.
+/// Returns the contribution of one hash to the checksum of its page.
 pub(crate) const fn share_of_sum(hash: u64) -> u64 {
     mix(hash)
 }
@@ -326,7 +327,7 @@ mod tests {
             }
             prop_assert_eq!(table.len(), model.values().sum::<usize>());
             prop_assert!(model.iter().all(|(hash, count)| *count == 0 || table.contains(*hash)));
-            // The same contents inserted in another order make the same table.
+            // Inserting the same hashes in another order gives the same table.
             let mut other = Table::new(table.geometry());
             for (hash, count) in model.iter().rev() {
                 (0..*count).for_each(|_| { other.insert(*hash); });

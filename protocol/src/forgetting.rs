@@ -1,8 +1,8 @@
-//! Orders to forget objects: one node gives them, all others follow, those that are away as soon as they are back.
+//! Site-wide purges. One node issues a purge and all others apply it; nodes that are down apply it when they return.
 //!
-//! Each node remembers an order for a while, and passes it on to every node that it meets. An order says how long ago it was
-//! given: what upstream has confirmed since then is another matter, and stays. Nobody is told what to keep or to serve: the worst that
-//! an order can do is that something has to be fetched again.
+//! Each node remembers a purge for a limited time and sends it to every peer that connects. A purge carries its age, so
+//! that objects revalidated after it was issued are kept. A purge cannot make a node cache or serve anything, so at
+//! worst it causes an extra download.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -14,25 +14,25 @@ use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::time::Instant;
 
-/// How long an order is remembered. Who is away for longer may still have what was forgotten.
+/// How long a purge is remembered. A node that is down for longer can still have the purged objects when it returns.
 const REMEMBERED: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Orders remembered; the oldest go first.
+/// The maximum number of remembered purges. The oldest are dropped first.
 const ORDERS_MAX: usize = 256;
-/// Of those, about all below a URL: following one takes a while.
+/// The maximum number of remembered purges by URL prefix. The limit is lower because these are slow to apply.
 const BELOW_MAX: usize = 16;
-/// An order waits so long for answers.
+/// Timeout for the responses to a purge.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Orders of this node for whose answers somebody waits at once.
+/// The maximum number of this node's purges that collect responses at the same time.
 const ASKED_MAX: usize = 64;
-/// Orders of others that this node is following at once. Further ones are as good as not heard of.
+/// The maximum number of purges from peers that this node applies at the same time. Further purges are ignored.
 const FOLLOWING_MAX: usize = ORDERS_MAX;
 
-/// Orders heard of, given, and being followed.
+/// The purges that this node remembers, has issued, or is applying.
 #[derive(Debug, Default)]
 pub(crate) struct Forgetting {
     orders: VecDeque<Order>,
     asked: BTreeMap<u64, Asked>,
-    /// With who wants to know what came of it.
+    /// The purges being applied, each with the peer that is waiting for the result, if any.
     following: BTreeMap<u64, Option<NodeId>>,
 }
 
@@ -44,7 +44,7 @@ struct Order {
     at: Instant,
 }
 
-/// An order of this node's, whose outcome is waited for.
+/// A purge issued by this node that is still collecting responses.
 #[derive(Debug)]
 struct Asked {
     waiting: Vec<NodeId>,
@@ -55,8 +55,8 @@ struct Asked {
 }
 
 impl Forgetting {
-    /// This node wants all to forget something. With somebody who waits for what comes of it the answers of `members` are counted;
-    /// `peers`, who may only look dead, are told, too.
+    /// Issues a purge to all `peers`, including those that are connected but presumed dead. If `is_waited_for` is set,
+    /// collects the responses of `members`.
     pub(crate) fn order(
         &mut self,
         now: Instant,
@@ -79,7 +79,7 @@ impl Forgetting {
         }
     }
 
-    /// A peer tells of an order, its own or another's.
+    /// Handles a purge received from a peer, which may be forwarding it for another node.
     pub(crate) fn ordered(&mut self, now: Instant, from: NodeId, forget: Forget, out: &mut Outbox) {
         let Forget { id, age, cause, answer, what } = forget;
         let is_news = !self.orders.iter().any(|order| order.id == id);
@@ -97,14 +97,15 @@ impl Forgetting {
         out.push(Output::Forget { id, what, cause, age });
     }
 
-    /// This node has followed an order, and so many objects went.
+    /// Records that this node has applied a purge, and reports the number of removed objects if a peer is waiting for
+    /// it.
     pub(crate) fn followed(&mut self, id: u64, objects: u64, out: &mut Outbox) {
         if let Some(Some(asker)) = self.following.remove(&id) {
             out.send(asker, Message::Forgot(id, objects));
         }
     }
 
-    /// A peer has followed an order of this node.
+    /// Records a peer's response to a purge that this node issued.
     pub(crate) fn answered(&mut self, from: NodeId, id: u64, objects: u64, out: &mut Outbox) {
         let Some(asked) = self.asked.get_mut(&id) else { return };
         let Some(place) = asked.waiting.iter().position(|peer| *peer == from) else { return };
@@ -114,7 +115,7 @@ impl Forgetting {
         self.settle(id, out);
     }
 
-    /// Tells one who has just been met of all that it may have missed.
+    /// Sends all remembered purges to a newly connected peer, which may have missed them.
     pub(crate) fn introduce(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
         for order in self.orders.iter().filter(|order| now.since(order.at) < REMEMBERED) {
             let Order { id, what, cause, at } = order;
@@ -123,14 +124,14 @@ impl Forgetting {
         }
     }
 
-    /// Was this, which upstream has confirmed so long ago, to be forgotten since? Why, if it was.
+    /// Returns the cause of a purge that matches the object and was issued since its last revalidation, `age` ago.
     pub(crate) fn is_forgotten(&self, now: Instant, keys: &[Key], url: &str, age: Duration) -> Option<Cause> {
         let concerns = |order: &&Order| now.since(order.at) <= age && order.what.concerns(keys, url);
-        // A purge counts for more than that upstream has none of it.
+        // `Cause::Purged` takes precedence over `Cause::Gone`.
         self.orders.iter().filter(concerns).map(|order| order.cause).max()
     }
 
-    /// A peer is gone: its answer is not waited for.
+    /// Stops waiting for responses from a peer that is gone.
     pub(crate) fn parted(&mut self, peer: NodeId, out: &mut Outbox) {
         let concerned: Vec<u64> =
             self.asked.iter().filter(|(_, asked)| asked.waiting.contains(&peer)).map(|(id, _)| *id).collect();
@@ -147,7 +148,7 @@ impl Forgetting {
         self.asked.values().map(|asked| asked.until).min()
     }
 
-    /// Ends the waiting for nodes whose time to answer is over.
+    /// Completes the purges whose response timeout has expired.
     pub(crate) fn advance(&mut self, now: Instant, out: &mut Outbox) {
         let late: Vec<u64> = self.asked.iter().filter(|(_, asked)| asked.until <= now).map(|(id, _)| *id).collect();
         for id in late {
@@ -158,7 +159,7 @@ impl Forgetting {
         }
     }
 
-    /// Forgets what is old; once in a while will do.
+    /// Drops expired purges. Calling this occasionally is enough.
     pub(crate) fn tidy(&mut self, now: Instant) {
         self.orders.retain(|order| now.since(order.at) < REMEMBERED);
     }
@@ -171,7 +172,7 @@ impl Forgetting {
         }
     }
 
-    /// The same once more takes the place of what was said before.
+    /// Remembers a purge, replacing any earlier one with the same target and cause.
     fn remember(&mut self, order: Order) {
         self.orders.retain(|known| (&known.what, known.cause) != (&order.what, order.cause));
         let is_below = |order: &Order| matches!(order.what, What::Below(_));
@@ -281,7 +282,7 @@ mod tests {
         }
         assert_eq!((own.orders.len(), own.following.len()), (ORDERS_MAX, 100));
         assert_eq!(own.orders.iter().filter(|order| matches!(order.what, What::Below(_))).count(), BELOW_MAX);
-        // An order for all there is, or from before anybody's time, is none.
+        // A purge that matches every URL, or that has an impossible age, is ignored.
         for (id, age, what) in [
             (20_001, 0, What::Below(FewBytes::of(b"http://"))),
             (20_002, 0, What::Below(FewBytes::of(b""))),

@@ -1,7 +1,8 @@
-//! Freshness confirmed once for the site: who asks upstream whether a stored answer is still current, and who is told.
+//! Site-wide revalidation. One node checks with upstream whether a cached response is current, and the key's
+//! coordinator shares the result with the other nodes.
 //!
-//! Ages are measured by each node's own clock from the moment at which upstream was asked, so that an answer never looks younger
-//! than it is.
+//! Each node measures ages on its own clock, from the moment at which the request was sent upstream, so that a response
+//! never appears fresher than it is.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -15,21 +16,21 @@ use crate::output::Output;
 use crate::rendezvous::home;
 use crate::time::Instant;
 
-/// How long a home may take to say anything.
+/// Timeout for the coordinator's first response.
 const PATIENCE: Duration = Duration::from_millis(50);
-/// How long somebody else's question to upstream may take before one asks oneself.
+/// How long a node waits for another node's revalidation before it contacts upstream itself.
 const WAIT: Duration = Duration::from_secs(5);
-/// Confirmations remembered by a home.
+/// The maximum number of revalidations that a coordinator remembers.
 const KNOWN_MAX: usize = 16 * 1024;
-/// How long they are.
+/// How long a coordinator remembers a revalidation.
 const REMEMBERED: Duration = Duration::from_secs(600);
-/// Upper bound for the nodes that wait for one answer; further ones ask upstream themselves.
+/// The maximum number of nodes that wait for one revalidation. Further nodes contact upstream themselves.
 const WAITING_MAX: usize = 256;
 
-/// Questions asked, and what this node knows as a home.
+/// This node's pending freshness queries, and the revalidations that it tracks as coordinator.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Confirmations {
-    /// The node that was asked for each key (this one, too), and the end of the waiting for its answer.
+    /// The coordinator and the deadline of each pending query. The coordinator can be this node.
     asked: BTreeMap<Key, (NodeId, Instant)>,
     known: BTreeMap<Key, Known>,
 }
@@ -37,13 +38,13 @@ pub(crate) struct Confirmations {
 #[derive(Clone, Debug, Default)]
 struct Known {
     confirmed: Option<(Version, Instant, NodeId)>,
-    /// The node that is asking upstream, and until when that is believed.
+    /// The node that is revalidating, and the deadline for its result.
     asking: Option<(NodeId, Instant)>,
     waiting: Vec<NodeId>,
 }
 
 impl Confirmations {
-    /// This node wants to know whether upstream has confirmed `key` within `age`.
+    /// Asks the coordinator whether `key` was revalidated within `age`.
     pub(crate) fn confirm(&mut self, scene: &Scene<'_>, key: Key, age: Duration, out: &mut Outbox) {
         match home(key, scene.homes.iter().copied()) {
             _ if self.asked.len() >= KNOWN_MAX => out.push(Output::AskUpstream(key)),
@@ -58,18 +59,18 @@ impl Confirmations {
         }
     }
 
-    /// A connection broke: who waits for an answer from there waits no longer.
+    /// Times out the queries that are pending at a disconnected peer.
     pub(crate) fn disconnected(&mut self, now: Instant, peer: NodeId) {
         self.asked.values_mut().filter(|(home, _)| *home == peer).for_each(|(_, until)| *until = now);
     }
 
-    /// A peer wants to know.
+    /// Responds, as coordinator, to a peer's freshness query.
     pub(crate) fn asked(&mut self, now: Instant, from: NodeId, key: Key, age: u32, out: &mut Outbox) {
         let answer = self.judge(now, from, key, Duration::from_millis(u64::from(age)));
         out.send(from, Message::Freshness(key, answer));
     }
 
-    /// A home answers.
+    /// Handles a coordinator's response to a freshness query.
     pub(crate) fn answered(&mut self, now: Instant, from: NodeId, key: Key, answer: Freshness, out: &mut Outbox) {
         if self.asked.get(&key).is_some_and(|(home, _)| *home == from) {
             self.asked.remove(&key);
@@ -77,7 +78,7 @@ impl Confirmations {
         }
     }
 
-    /// This node has asked upstream, `ago`.
+    /// Reports this node's revalidation to the coordinator. `ago` is the time since the request was sent upstream.
     pub(crate) fn confirmed(
         &mut self,
         scene: &Scene<'_>,
@@ -92,7 +93,7 @@ impl Confirmations {
         }
     }
 
-    /// A peer has asked upstream, so many milliseconds ago.
+    /// Records, as coordinator, a revalidation that `from` started `ago` milliseconds ago.
     pub(crate) fn reported(
         &mut self,
         scene: &Scene<'_>,
@@ -117,7 +118,8 @@ impl Confirmations {
             }
         }
         for node in waiting {
-            // Those who waited are told what there is; where there is nothing, the first of them asks and the others wait on.
+            // Send the result to the waiting nodes. If revalidation failed, the first of them tries next and the others
+            // keep waiting.
             let answer = version.map_or_else(
                 || self.judge(now, node, key, Duration::ZERO),
                 |version| Freshness::Known { version, age: ago, by: from },
@@ -135,7 +137,7 @@ impl Confirmations {
         self.asked.values().map(|(_, until)| *until).min()
     }
 
-    /// Sends nodes to upstream that have waited long enough for an answer.
+    /// Falls back to upstream for the queries that have timed out.
     pub(crate) fn advance(&mut self, now: Instant, out: &mut Outbox) {
         let late: Vec<Key> = self.asked.iter().filter(|(_, (_, until))| *until <= now).map(|(key, _)| *key).collect();
         for key in late {
@@ -144,7 +146,7 @@ impl Confirmations {
         }
     }
 
-    /// Forgets what is old; once a second will do.
+    /// Drops expired revalidations. Calling this once per second is enough.
     pub(crate) fn tidy(&mut self, now: Instant) {
         self.known.retain(|_, known| {
             let remembered = known.confirmed.is_some_and(|(_, at, _)| now.since(at) < REMEMBERED);
@@ -184,7 +186,7 @@ impl Confirmations {
     }
 }
 
-/// Rounded up: an answer may look older than it is, never younger.
+/// Converts to milliseconds, rounding up so that a response never appears fresher than it is.
 fn millis(duration: Duration) -> u32 {
     u32::try_from(duration.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
 }

@@ -1,6 +1,7 @@
-//! News of every node: the newest head of each, and its spreading by gossip.
+//! Keeps the newest status summary (`Head`) of every node and spreads updates by gossip.
 //!
-//! A head that is news is passed on in a few rounds to a few members each; nothing is sent when there is no news.
+//! An updated `Head` is forwarded for a few rounds, to a few members in each round. Nothing is sent while nothing
+//! changes.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -13,23 +14,26 @@ use crate::random::Random;
 use crate::time::Instant;
 use crate::wire::GrownFew;
 
-/// Between two rounds.
+/// The interval between gossip rounds.
 const ROUND: Duration = Duration::from_millis(200);
-/// Members told in each round.
+/// The number of members contacted in each round.
 const FANOUT: usize = 3;
 
-/// The newest heads and those still to be passed on.
+/// The newest `Head` of each node, and the updates that still have to be gossiped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Heads {
     newest: BTreeMap<NodeId, Head>,
-    /// How many more rounds each is part of.
+    /// The number of gossip rounds left for each node's `Head`.
     rumours: BTreeMap<NodeId, u8>,
     next_round: Instant,
 }
 
 impl Heads {
-    /// Takes note of a head. True when it is news, which is then passed on in rounds that suit a site of `members` nodes. Not so the first
-    /// of a node: it tells that one itself to everybody it meets, and at a cold start there is one for each pair.
+    /// Records `head` and returns whether it is newer than the known one. An update is gossiped for a number of rounds
+    /// that suits a site of `members` nodes.
+    ///
+    /// The first `Head` of a node is not gossiped. The node sends it directly to every peer, and at a cold start there
+    /// would be one such update for every pair of nodes.
     pub(crate) fn learn(&mut self, now: Instant, head: Head, members: usize) -> bool {
         let known = self.newest.get(&head.node).map(|known| (known.epoch, known.beat));
         let news = known.is_none_or(|known| (head.epoch, head.beat) > known);
@@ -50,7 +54,7 @@ impl Heads {
         self.newest.get(&node)
     }
 
-    /// Forgets what was known of a node that is gone: should it come back, it says everything anew.
+    /// Drops the `Head` of a node that is gone. The node sends a new one if it returns.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.newest.remove(&node);
         self.rumours.remove(&node);
@@ -60,7 +64,7 @@ impl Heads {
         (!self.rumours.is_empty()).then_some(self.next_round)
     }
 
-    /// Passes the newest news on.
+    /// Runs a gossip round if one is due, preferring the most recent updates.
     pub(crate) fn round(&mut self, now: Instant, connected: &[NodeId], random: &mut Random, out: &mut Outbox) {
         if self.rumours.is_empty() || now < self.next_round {
             return;

@@ -1,8 +1,8 @@
-//! How good a source each peer has been lately, and so in which order to ask.
+//! Ranks peers as download sources by their recent performance.
 //!
-//! A failed dial or a stall counts at once: membership alone is slow to declare a peer dead. What is held against a peer wears off, so
-//! that it is tried again. Equal peers are taken in another order by each asker and for each key: what peers tell of their load is a
-//! second old, and whoever looks idlest must not be asked by all at once.
+//! A failed dial or a stalled transfer counts immediately, because the membership protocol is slow to declare a peer
+//! dead. Penalties decay, so every peer is eventually tried again. Ties are broken differently for each requesting node
+//! and each key: load reports are about a second old, and all nodes would otherwise pick the peer that looks idlest.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -15,32 +15,33 @@ use crate::time::Instant;
 /// The result of a request to a peer for an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It sent what was asked for; with the time to the first byte.
+    /// The peer sent the requested data. The value is the time to the first byte.
     Served(Duration),
-    /// It did not have it.
+    /// The peer did not have the object.
     NotHere,
-    /// It has it but is too busy.
+    /// The peer was too busy to serve the object.
     Busy,
-    /// It stopped sending.
+    /// The peer stopped sending.
     Stalled,
-    /// The connection broke or could not be made.
+    /// The connection failed or could not be established.
     Broken,
-    /// It sent wrong bytes.
+    /// The peer sent corrupt data.
     Wrong,
 }
 
-/// The sources of an object.
+/// The peers from which an object can be downloaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The nodes to ask, best first. Empty or [`Self::is_sole`]: claim it.
+    /// The peers to try, best first. If the list is empty or [`Self::is_sole`] is true, request a download lease
+    /// instead.
     pub sources: Vec<Source>,
-    /// Whether to keep what a peer sends: not worth it for what others have and few ask for here.
+    /// Whether to cache the object locally. This is not worthwhile if several peers have it and local demand is low.
     pub keep: bool,
 }
 
 impl Plan {
-    /// Has only one other node the object? Then claim it all the same: others may want it in this very moment, and the key's home knows
-    /// who reads it already and can pass it on.
+    /// Returns whether exactly one other node has the object. The caller should then still request a download lease:
+    /// other nodes may need the object at the same time, and the key's coordinator knows which of them can relay it.
     pub fn is_sole(&self) -> bool {
         self.sources.len() == 1
     }
@@ -49,24 +50,24 @@ impl Plan {
 /// A peer that probably has an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// The node to ask.
+    /// The peer to send the request to.
     pub peer: NodeId,
-    /// When it has sent nothing for this long, ask the next one as well.
+    /// If the peer sends nothing for this long, send the request to the next source as well.
     pub hedge_after: Duration,
 }
 
-/// Misconduct weighs in requests' units and halves every minute; over this a peer is asked last.
+/// A peer whose penalty exceeds this is tried last. Penalties are in units of `REQUEST` and halve every minute.
 const DOUBTFUL: u32 = 4 * REQUEST;
-/// After wrong bytes a peer is not asked at all for this long.
+/// How long a peer that sent corrupt data is excluded as a source.
 const BANISHMENT: Duration = Duration::from_secs(600);
-/// A first byte within this is as good as at once.
+/// A time to first byte below this carries no penalty.
 const PROMPT: Duration = Duration::from_millis(10);
-/// How slow a peer was is forgotten after this, so that it is tried again.
+/// Latency measurements expire after this time, so that a slow peer is tried again.
 const SLOW_FOR: Duration = Duration::from_secs(30);
-/// Sources in a plan.
+/// The maximum number of sources in a plan.
 const SOURCES_MAX: usize = 8;
 
-/// The conduct of all peers.
+/// The recent performance of all peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Health {
     own: NodeId,
@@ -76,11 +77,11 @@ pub(crate) struct Health {
 #[derive(Clone, Debug)]
 struct Conduct {
     blame: Counter,
-    /// Requests to it that this node has open.
+    /// The number of this node's open requests to the peer.
     open: u32,
     busy_until: Instant,
     banished_until: Instant,
-    /// Time to the first byte, smoothed, and when it was last measured.
+    /// The smoothed time to first byte, and when it was last measured.
     first_byte: Option<(Duration, Instant)>,
 }
 
@@ -107,7 +108,7 @@ impl Health {
                 let smooth = conduct.first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
                 conduct.first_byte = Some((smooth, now));
             }
-            // Fingerprints err now and then.
+            // The penalty is small because fingerprints occasionally give false positives.
             Outcome::NotHere => conduct.blame.add(now, REQUEST / 4),
             Outcome::Busy => conduct.busy_until = now + Duration::from_secs(1),
             Outcome::Stalled | Outcome::Broken => conduct.blame.add(now, 8 * REQUEST),
@@ -115,14 +116,14 @@ impl Health {
         }
     }
 
-    /// A dial failed, or the connection broke.
+    /// Penalises a peer after a failed dial or a lost connection.
     pub(crate) fn unreachable(&mut self, now: Instant, peer: NodeId) {
         let conduct = self.of(now, peer);
         conduct.open = 0;
         conduct.blame.add(now, 8 * REQUEST);
     }
 
-    /// It answered again: what was held against its reachability is forgiven.
+    /// Clears the penalty of a peer that is reachable again.
     pub(crate) fn reachable(&mut self, now: Instant, peer: NodeId) {
         self.of(now, peer).blame = Counter::new(now);
     }
@@ -135,26 +136,27 @@ impl Health {
         self.peers.get(&peer).is_some_and(|conduct| conduct.banished_until > now)
     }
 
-    /// Smaller is better: doubtful last, then by how soon an answer is to be expected; equals in the order of this node and key.
+    /// Returns a sort key; smaller is better. Heavily penalised peers come last, and the others are ordered by expected
+    /// response time. The tie-breaker depends on this node and `key`.
     pub(crate) fn rank(&self, now: Instant, peer: NodeId, load: u8, key: Key) -> (bool, u32, u64) {
         let conduct = self.peers.get(&peer);
         let doubtful = conduct.is_some_and(|conduct| conduct.blame.amount(now) > DOUBTFUL);
         let busy = conduct.is_some_and(|conduct| conduct.busy_until > now);
         let open = conduct.map_or(0, |conduct| conduct.open);
         let slow = conduct.and_then(|conduct| conduct.first_byte(now)).map_or(0, slowness);
-        // In steps, lest a difference of one in load send everybody to the same peer.
+        // Load counts in coarse steps, so that a tiny difference does not send every node to the same peer.
         let cost = u32::from(load) / 32 + open + slow + if busy { 8 } else { 0 };
         (doubtful, cost, affinity(peer, self.order(key)))
     }
 
-    /// Of this node and key: for another asker or another key equal peers stand in another order.
+    /// Mixes this node's ID into `key`, so that each node breaks ties between peers differently.
     fn order(&self, key: Key) -> Key {
         let mut order = key.0;
         order.iter_mut().zip(self.own.0).for_each(|(byte, own)| *byte ^= own);
         Key(order)
     }
 
-    /// The sources among `holders`, which come with their loads.
+    /// Returns the best sources among `holders`, which yields each peer with its load.
     pub(crate) fn sources(&self, now: Instant, key: Key, holders: impl Iterator<Item = (NodeId, u8)>) -> Vec<Source> {
         let mut ranked: Vec<_> = holders
             .filter(|(peer, _)| !self.is_banished(now, *peer))
@@ -184,7 +186,7 @@ impl Conduct {
     }
 }
 
-/// The penalty for slowness, in open requests: one for each doubling.
+/// Returns the latency penalty, counted in open requests: one for each doubling of the time to first byte.
 fn slowness(first_byte: Duration) -> u32 {
     let times = first_byte.as_micros() / PROMPT.as_micros();
     times.checked_ilog2().map_or(0, |doublings| doublings + 1)
@@ -231,12 +233,12 @@ mod tests {
         assert_eq!(order(&health, NOW, &[(1, 0), (2, 40)]), [1, 2]);
     }
 
-    /// An asker and four peers, each of which takes its own time for one request; one may never answer.
+    /// A model of one requesting node and four peers. Each peer has a fixed response time or never responds.
     struct Shop {
         health: Health,
         took: [Duration; 4],
         shares: [u32; 4],
-        /// Requests that are open: when they end, with whom and how.
+        /// The open requests, each with its end time, peer and outcome.
         open: Vec<(Instant, u8, Outcome)>,
         hedged: u32,
     }
@@ -248,7 +250,7 @@ mod tests {
             Self { health: Health::new(OWN), took, shares: [0; 4], open: Vec::new(), hedged: 0 }
         }
 
-        /// A request for a new key every `pause`; the peers tell nothing of their load.
+        /// Requests a new key every `pause`. The peers always report a load of zero.
         fn run(&mut self, from: Duration, to: Duration, pause: Duration) {
             let mut now = Instant::default() + from;
             let mut number = from.as_millis() as u64;
@@ -289,7 +291,7 @@ mod tests {
 
     #[test]
     fn equal_peers_get_equal_shares() {
-        // Idle between requests, and with several open at each.
+        // With the long pause, peers are idle between requests. With the short pause, each has several open requests.
         for pause in [millis(20), millis(1)] {
             let mut shop = Shop::new([millis(8); 4]);
             shop.run(Duration::ZERO, millis(20_000), pause);
@@ -304,7 +306,7 @@ mod tests {
         shop.run(Duration::ZERO, MINUTE, millis(2));
         let [quick, .., slow] = shop.shares;
         assert!(slow > 0 && slow < quick / 4, "{:?}", shop.shares);
-        // It has recovered: what was measured is forgotten in time.
+        // The slow peer recovers, and its old latency measurement eventually expires.
         shop.took[3] = millis(8);
         shop.shares = [0; 4];
         shop.run(MINUTE, MINUTE * 3, millis(2));

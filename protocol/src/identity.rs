@@ -1,4 +1,4 @@
-//! Names of nodes and of the things they hold.
+//! Identifiers for nodes and for the objects that they cache.
 
 use core::cmp::Ordering;
 use core::fmt;
@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::random::mix;
 
-/// A node of the site: the first half of the BLAKE3 hash of the public key in its certificate.
+/// The ID of a node: the first half of the BLAKE3 hash of the public key in its certificate.
 ///
-/// An address says nothing about who answers there; only the certificate does.
+/// Only the certificate identifies a node. An address does not.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub [u8; 16]);
 
-/// As the bytes are, but compared as one number: all tables of nodes are ordered, so that this is most of what a large site computes.
+/// Orders IDs by their bytes, but compares them as one integer for speed. All node tables are ordered maps, so this
+/// comparison dominates CPU time in a large site.
 impl Ord for NodeId {
     fn cmp(&self, other: &Self) -> Ordering {
         u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
@@ -27,14 +28,14 @@ impl PartialOrd for NodeId {
 }
 
 impl NodeId {
-    /// The id of the node whose certificate has this public key (its DER encoding, SubjectPublicKeyInfo).
+    /// Returns the ID for a public key, given as a DER-encoded `SubjectPublicKeyInfo`.
     pub fn of_public_key(key: &[u8]) -> Self {
         let hash = blake3::derive_key("imirror 2026 node id of a public key", key);
         Self(first_half(hash))
     }
 
-    /// Whether to keep the connection dialled by `self` to `peer`, when both have dialled each other at once: that of the
-    /// lower id. Both sides come to the same answer.
+    /// Returns whether the connection dialled by `self` is kept when `self` and `peer` dial each other at the same
+    /// time. Both sides keep the connection dialled by the lower ID.
     pub fn keeps_own_dial(self, peer: Self) -> bool {
         self < peer
     }
@@ -45,41 +46,43 @@ impl NodeId {
     }
 }
 
-/// The name by which a thing is requested: the hash of a canonical URL or of a content digest, 128 bits that look random.
+/// The lookup key of an object: a 128-bit hash of a canonical URL or of a content digest.
 ///
-/// The site never needs to know which of the two it is.
+/// The protocol treats both kinds of key alike.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key(pub [u8; 16]);
 
 impl Key {
-    /// Returns the part of a key that inventories hold.
+    /// Returns the 64 bits of the key that inventories store.
     pub const fn short(self) -> u64 {
         let whole = u128::from_le_bytes(self.0);
         whole as u64
     }
 }
 
-/// Which life of a node: greater for every start and after every death that the site believed in wrongly. Under 2^48.
+/// Identifies one run of a node. It increases at every start and whenever the site wrongly declares the node dead, and
+/// is always less than 2^48.
 ///
-/// The driver begins with the milliseconds of the wall clock; should that have gone back, peers say so and the node catches up.
+/// The driver initialises it with the wall-clock time in milliseconds. If the clock has gone back, peers report the
+/// higher incarnation that they know, and the node moves past it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// The greatest that fits the wire.
+    /// The highest incarnation that the wire format can represent.
     pub const MAX: Self = Self((1 << 48) - 1);
 
-    /// The one after this.
+    /// Returns the next incarnation, saturating at `MAX`.
     pub const fn next(self) -> Self {
         if self.0 < Self::MAX.0 { Self(self.0 + 1) } else { Self::MAX }
     }
 }
 
-/// A peer's answer to a question about freshness: the first half of a hash over validators or content.
+/// Identifies a version of an object in freshness queries: the first half of a hash of its validators or content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version(pub [u8; 16]);
 
-/// A number for (node, key) that all nodes compute alike; the greatest among the members is the key's home.
+/// Returns the rendezvous hash of a node and a key. The member with the highest value is the key's coordinator.
 pub(crate) const fn affinity(node: NodeId, key: Key) -> u64 {
     let (low, high) = node.halves();
     let (key_low, key_high) = NodeId(key.0).halves();

@@ -1,7 +1,8 @@
-//! This node's inventory, as a versioned log that peers can follow.
+//! This node's inventory of cached keys, with a change log that peers can follow.
 //!
-//! Every change has a sequence; a peer asks for those after the last it has. When the log no longer reaches back so far, it asks for
-//! pages of fingerprints instead. An epoch is one life of the log: it begins empty and is filled when the node starts.
+//! Every change has a sequence number, and a peer requests the changes after the last one that it has. If the log no
+//! longer reaches back that far, the peer requests pages of fingerprints instead. An epoch identifies one instance of
+//! the log, which begins empty and is filled when the node starts.
 
 use alloc::collections::{BTreeSet, VecDeque};
 
@@ -10,10 +11,10 @@ use crate::identity::Incarnation;
 use crate::message::{Audit, CHANGES_MAX, Change, Delta, PageAnswer, REMAINDERS_MAX, Shape};
 use crate::wire::{Few, FewBytes};
 
-/// Changes kept for peers that are a little behind.
+/// The number of changes kept for peers that lag behind.
 const LOG_MAX: usize = 16 * 1024;
 
-/// Keys told to others; more are kept by the store, but only this node knows of them.
+/// The maximum number of keys advertised to peers. The cache can hold more, but peers do not learn about the excess.
 const KEYS_MAX: usize = 6_000_000;
 
 /// The node's own inventory.
@@ -21,10 +22,10 @@ const KEYS_MAX: usize = 6_000_000;
 pub(crate) struct Inventory {
     epoch: Incarnation,
     held: BTreeSet<u64>,
-    /// The most recent changes; the last has the number `sequence`.
+    /// The most recent changes. The last one has the number `sequence`.
     log: VecDeque<Change>,
     sequence: u64,
-    /// Check sums of 256 pages; those of fewer are sums of these.
+    /// The checksums of 256 pages. Checksums for fewer, larger pages are derived from these by XOR.
     sums: [u64; 1 << Geometry::PAGE_BITS_MAX],
 }
 
@@ -39,7 +40,7 @@ impl Inventory {
         }
     }
 
-    /// Notes that a key came (or else went). False when that is no news.
+    /// Records that a key was added or removed. Returns whether the inventory changed.
     pub(crate) fn change(&mut self, short: u64, added: bool) -> bool {
         let changed =
             if !added { self.held.remove(&short) } else { self.held.len() < KEYS_MAX && self.held.insert(short) };
@@ -58,7 +59,7 @@ impl Inventory {
         self.held.contains(&short)
     }
 
-    /// Begins another life of the log with the same contents: peers copy it anew.
+    /// Starts a new epoch with the same contents, which makes peers copy the inventory again.
     pub(crate) const fn live_again(&mut self, epoch: Incarnation) {
         self.epoch = epoch;
     }
@@ -76,7 +77,8 @@ impl Inventory {
         self.held.len() as u64
     }
 
-    /// The changes after `after` of the given epoch: none when the log doesn't reach back to it or it is another epoch's.
+    /// Returns the changes after sequence number `after`. The delta is empty if `epoch` is not the current epoch or the
+    /// log does not reach back that far.
     pub(crate) fn delta(&self, epoch: Incarnation, after: u64) -> Delta {
         let missing = self.sequence.checked_sub(after).and_then(|missing| usize::try_from(missing).ok());
         let changes = match missing {
@@ -88,14 +90,15 @@ impl Inventory {
         Delta { epoch: self.epoch, after, changes, last: self.sequence }
     }
 
-    /// One page in the shape that the peer asked for; `None` when there is no such page or it would not fit a message.
+    /// Returns one page in the shape that the peer requested, or `None` if the page does not exist or would not fit in
+    /// a message.
     pub(crate) fn page(&self, shape: Shape, index: u16) -> Option<PageAnswer> {
         let geometry = Geometry::from(shape);
         if !geometry.is_valid() || usize::from(index) >= geometry.pages() {
             return None;
         }
         let (first, last) = geometry.hashes_of(usize::from(index));
-        // Counted before it is made: a peer may have asked for all of a large inventory at once.
+        // Count before building the page, because a peer can request a large inventory as a single page.
         if self.held.range(first..=last).take(REMAINDERS_MAX / 2 + 1).count() > REMAINDERS_MAX / 2 {
             return None;
         }
@@ -112,7 +115,7 @@ impl Inventory {
         })
     }
 
-    /// The check sums of two to the `page_bits` pages; `None` for more than there can be.
+    /// Returns the checksums of `2^page_bits` pages, or `None` if that exceeds the maximum number of pages.
     pub(crate) fn audit(&self, page_bits: u8) -> Option<Audit> {
         let each = self.sums.len().checked_shr(u32::from(page_bits)).filter(|each| *each > 0)?;
         let sums = self.sums.chunks(each).map(|chunk| chunk.iter().fold(0, |sum, share| sum ^ share));

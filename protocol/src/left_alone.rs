@@ -1,5 +1,8 @@
-//! Upstreams that count how often a site asks, by the one address that its nodes share: when one has had enough, no node asks it for the time that it
-//! named. Whoever hears that tells all others, and newcomers.
+//! Site-wide backoff from upstreams that rate-limit by client address.
+//!
+//! The nodes of a site share one public address. When an upstream rate-limits one node, all nodes stop sending it
+//! requests for the time that it specified. The affected node notifies its peers, and peers that connect later are
+//! notified too.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -9,18 +12,18 @@ use crate::message::Message;
 use crate::outbox::Outbox;
 use crate::time::Instant;
 
-/// Upstreams that are remembered at the same time.
+/// The maximum number of upstreams tracked at the same time.
 const UPSTREAMS_MAX: usize = 64;
 
-/// A limit that is only moments longer is no news.
+/// A backoff is recorded and announced only if it extends the current one by more than this.
 const NEWS: Duration = Duration::from_secs(2);
 
-/// Registries that are left alone, and until when.
+/// The end of the backoff period for each rate-limiting upstream.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeftAlone(BTreeMap<Key, Instant>);
 
 impl LeftAlone {
-    /// An upstream has told this node; `peers` are to know.
+    /// Records that an upstream has rate-limited this node, and notifies `peers`.
     pub(crate) fn told(
         &mut self,
         now: Instant,
@@ -33,24 +36,24 @@ impl LeftAlone {
         }
     }
 
-    /// A peer has just been met.
+    /// Sends the active backoff periods to a newly connected peer.
     pub(crate) fn met(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
         for (upstream, until) in self.0.iter().filter(|(_, until)| **until > now) {
             out.send(peer, Message::LeaveAlone(*upstream, seconds(until.since(now))));
         }
     }
 
-    /// A peer has been told.
+    /// Records a backoff period that a peer reported.
     pub(crate) fn heard(&mut self, now: Instant, upstream: Key, seconds: u32) {
         self.note(now, upstream, Duration::from_secs(seconds.into()));
     }
 
-    /// How long an upstream is still to be left alone.
+    /// Returns the remaining backoff time for `upstream`.
     pub(crate) fn left(&self, now: Instant, upstream: Key) -> Duration {
         self.0.get(&upstream).map_or(Duration::ZERO, |until| until.since(now))
     }
 
-    /// Says whether it is news.
+    /// Records a backoff period. Returns whether it is significantly longer than the current one.
     fn note(&mut self, now: Instant, upstream: Key, time: Duration) -> bool {
         self.0.retain(|_, until| *until > now);
         let is_news = time > self.left(now, upstream) + NEWS;
@@ -61,7 +64,7 @@ impl LeftAlone {
     }
 }
 
-/// Rounded up: a second too long does no harm.
+/// Converts to seconds, rounding up, because waiting slightly too long is harmless.
 fn seconds(time: Duration) -> u32 {
     u32::try_from(time.as_micros().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }

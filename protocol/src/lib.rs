@@ -1,7 +1,8 @@
-//! The protocol between the nodes of a site, and their decisions.
+//! The protocol between the nodes of a site, and the decisions that the nodes make.
 //!
-//! No I/O, no clock, no randomness of its own: time and a seed are given in, and the same inputs bring about the same bytes. Nothing
-//! here knows of HTTP, of packages or of files; a thing is a [`Key`], a node is a [`NodeId`].
+//! This crate has no I/O, no clock and no source of randomness. The caller supplies the time and a seed, so the same
+//! inputs always produce the same bytes. The crate knows nothing about HTTP, packages or files: it identifies an object
+//! by a [`Key`] and a node by a [`NodeId`].
 #![no_std]
 #![warn(missing_docs)]
 
@@ -51,7 +52,8 @@ mod tests {
     use std::path::Path;
     use std::string::String;
 
-    /// The attribute keeps the compiler's own library out; this keeps out what would make two runs differ or a dependency let in.
+    /// `no_std` keeps out the standard library. This test also scans the source for APIs that would make runs
+    /// nondeterministic, even if a dependency provided them.
     #[test]
     fn nothing_reaches_for_the_outside() {
         let words = ["std::", "Hash", "thread", "println"]

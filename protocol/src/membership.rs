@@ -1,7 +1,8 @@
-//! The live members of the site: SWIM, as foca implements it. The only file that names foca.
+//! Tracks the live members of the site with the SWIM protocol. This is the only module that uses the `foca` crate.
 //!
-//! Beyond plain SWIM: a connected stranger is announced to until it is a member; lists of all members are exchanged by the caller;
-//! and a node that overslept gives everybody time to speak before it declares anybody dead.
+//! There are three additions to plain SWIM. A node keeps announcing itself to a connected peer until that peer is a
+//! member. The caller exchanges full member lists. A node that was suspended gives its peers time to respond before it
+//! declares any of them dead.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -18,19 +19,20 @@ use crate::random::{Random, mix};
 use crate::schedule::Schedule;
 use crate::time::Instant;
 
-/// The greatest packet, with the two ids that the wire leaves out because the connection knows them.
+/// The maximum packet size, including the two node IDs. The IDs are not sent, because the connection identifies both
+/// nodes.
 const PACKET_MAX: NonZeroUsize = NonZeroUsize::new(SWIM_MAX + IDS).expect("greater than zero");
 const IDS: usize = 32;
-/// Nodes remembered, dead ones too: whoever lies about more is not believed.
+/// The maximum number of nodes remembered, including dead ones. Reports of further nodes are ignored.
 const KNOWN_MAX: usize = 4096;
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
 const SUSPICION: Duration = Duration::from_millis(1100);
-/// A timer this late means that the node itself was asleep.
+/// A timer that fires this late indicates that this node was suspended.
 const OVERSLEPT: Duration = Duration::from_millis(700);
-/// Timers handled in one call.
+/// The maximum number of timers handled in one call.
 const TIMERS_AT_ONCE: usize = 64;
 
-/// A node in one of its lives, and where it can be reached.
+/// One incarnation of a node, and its address.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Contact {
     pub(crate) node: NodeId,
@@ -38,7 +40,7 @@ pub(crate) struct Contact {
     pub(crate) address: Option<SocketAddr>,
 }
 
-/// The present belief about one node.
+/// This node's current view of another node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Belief {
     pub(crate) contact: Contact,
@@ -46,20 +48,20 @@ pub(crate) struct Belief {
     pub(crate) state: State,
 }
 
-/// A change in the membership.
+/// A membership change, or a packet to send.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Send(NodeId, Vec<u8>),
     Up(Contact),
-    /// With whether this node found out by itself.
+    /// A member is down. The flag is true if this node detected the failure itself.
     Down(NodeId, bool),
     Rejoined(Incarnation),
 }
 
-/// A notification of foca's.
+/// A notification from foca.
 enum Noted {
     Event(Event),
-    /// A node has begun another life; whether either is the life of a live member is not said.
+    /// A node has a new incarnation. foca does not report whether the old or the new incarnation is alive.
     Renamed(Contact),
 }
 
@@ -67,16 +69,16 @@ enum Noted {
 pub(crate) struct Membership {
     foca: Foca<Contact, PacketCodec, Random, NoCustomBroadcast>,
     agenda: Agenda,
-    /// Connected, but not yet members.
+    /// The peers that are connected but are not members yet.
     strangers: BTreeMap<NodeId, Contact>,
-    /// When to announce to each of them again.
+    /// When to send the next announcement to each peer in `strangers`.
     announcements: Schedule<NodeId>,
-    /// Live members, by their id; a copy of what foca has, in order.
+    /// The live members: a copy of foca's list, ordered by ID.
     live: BTreeMap<NodeId, Contact>,
     sum: u64,
 }
 
-/// Requests of foca's to its runtime, in order; and its timers.
+/// The runtime for foca. It queues foca's packets and notifications in order, and holds its timers.
 #[derive(Default)]
 struct Agenda {
     now: Instant,
@@ -103,17 +105,17 @@ impl Membership {
         self.foca.identity()
     }
 
-    /// Live members other than this node.
+    /// Returns the live members other than this node.
     pub(crate) const fn live(&self) -> &BTreeMap<NodeId, Contact> {
         &self.live
     }
 
-    /// Of how many something is believed.
+    /// Returns the number of known nodes, including dead ones.
     pub(crate) fn known(&self) -> usize {
         self.foca.iter_membership_state().len()
     }
 
-    /// All that is believed, of the dead too, but not of this node.
+    /// Returns the state of every known node other than this one, including dead nodes.
     pub(crate) fn beliefs(&self) -> impl Iterator<Item = Belief> {
         self.foca.iter_membership_state().map(|member| Belief {
             contact: *member.id(),
@@ -126,12 +128,13 @@ impl Membership {
         })
     }
 
-    /// A check sum of the live members in their lives, this node too: equal sums mean equal lists.
+    /// Returns a checksum of the live members and their incarnations, including this node. Equal checksums indicate
+    /// equal member lists.
     pub(crate) fn sum(&self) -> u64 {
         self.sum ^ share_of_sum(self.own())
     }
 
-    /// The life in which a node is believed to be, dead or not.
+    /// Returns the last known incarnation of a node, whether it is alive or dead.
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
         let live = self.live.get(&node).map(|contact| contact.incarnation);
         live.or_else(|| {
@@ -139,7 +142,7 @@ impl Membership {
         })
     }
 
-    /// A peer is connected and has said who it is: announce to it until it is a member.
+    /// Starts sending announcements to a connected peer until it becomes a member.
     pub(crate) fn met(&mut self, now: Instant, peer: Contact) {
         if self.live.get(&peer.node).is_none_or(|known| known.incarnation < peer.incarnation) {
             self.strangers.insert(peer.node, peer);
@@ -147,13 +150,13 @@ impl Membership {
         }
     }
 
-    /// A peer is no longer connected: announcing would not reach it.
+    /// Stops sending announcements to a peer.
     pub(crate) fn parted(&mut self, peer: NodeId) {
         self.strangers.remove(&peer);
         self.announcements.set(peer, None);
     }
 
-    /// Takes in what a peer believes. `tell` passes news on to others by gossip.
+    /// Merges a peer's view of the members. If `tell` is set, changes are also gossiped to other nodes.
     pub(crate) fn believe(
         &mut self,
         now: Instant,
@@ -165,7 +168,7 @@ impl Membership {
         let mut news = Vec::new();
         for belief in beliefs {
             let node = belief.contact.node;
-            // Most of a list is known, and foca looks each entry up by going through all it has.
+            // Skip known entries. They make up most of a list, and foca does a linear search for each entry.
             let alive = belief.state == State::Alive && belief.refutations == 0;
             let known = self.live.get(&node).is_some_and(|live| live.incarnation == belief.contact.incarnation);
             if alive && known {
@@ -185,13 +188,13 @@ impl Membership {
         }
         if !news.is_empty() {
             self.agenda.now = now;
-            // Fails only where a packet can't be encoded, which leaves nothing to undo.
+            // This fails only if a packet cannot be encoded, in which case there is nothing to undo.
             let _ = self.foca.apply_many(news.into_iter(), tell, &mut self.agenda);
         }
         self.events()
     }
 
-    /// A packet from a peer. `None` when it makes no sense.
+    /// Handles a membership packet from a peer. Returns `None` if the packet is malformed.
     pub(crate) fn receive(&mut self, now: Instant, from: NodeId, packet: &[u8]) -> Option<Vec<Event>> {
         self.agenda.now = now;
         let mut whole = Vec::with_capacity(IDS + packet.len());
@@ -208,7 +211,8 @@ impl Membership {
         sense.then_some(events)
     }
 
-    /// This node's life is over according to others, or its address has changed: begin a greater one.
+    /// Switches to a higher incarnation, because peers consider the current one obsolete or this node's address has
+    /// changed.
     pub(crate) fn live_again(&mut self, now: Instant, contact: Contact) -> Vec<Event> {
         self.agenda.now = now;
         let _ = self.foca.change_identity(contact, &mut self.agenda);
@@ -216,7 +220,7 @@ impl Membership {
         self.events()
     }
 
-    /// Tells a few members that this node goes.
+    /// Notifies a few members that this node is leaving.
     pub(crate) fn leave(&mut self, now: Instant) -> Vec<Event> {
         self.agenda.now = now;
         let _ = self.foca.leave_cluster(&mut self.agenda);
@@ -228,7 +232,7 @@ impl Membership {
         timer.into_iter().chain(self.announcements.next()).min()
     }
 
-    /// Does what is due.
+    /// Fires the timers and sends the announcements that are due.
     pub(crate) fn advance(&mut self, now: Instant) -> Vec<Event> {
         self.agenda.now = now;
         for _ in 0..TIMERS_AT_ONCE {
@@ -256,28 +260,31 @@ impl Membership {
             return;
         }
         self.agenda.finding_out = verdict;
-        // An incomplete probe, after oversleeping, is the only error there can be; foca has begun the next by itself.
+        // The only possible error is an incomplete probe after a suspension, and foca has already started the next
+        // probe.
         let _ = self.foca.handle_timer(timer, &mut self.agenda);
         self.agenda.finding_out = false;
     }
 
-    /// Brings the copy of the live members up to date and hands the events out.
+    /// Updates `live` from foca's notifications and returns the resulting events.
     fn events(&mut self) -> Vec<Event> {
         let own = self.own().node;
         if self.agenda.noted.iter().any(|noted| matches!(noted, Noted::Event(Event::Rejoined(_)))) {
-            // In a new life foca probes nobody until a packet comes; should the net be cut just then, it never would.
+            // After an incarnation change, foca sends no probes until it receives a packet. Reactivate it, or a network
+            // partition at that moment would never be detected.
             let _ = self.foca.apply_many(core::iter::empty(), false, &mut self.agenda);
         }
         let mut events = Vec::new();
         for noted in core::mem::take(&mut self.agenda.noted) {
             match noted {
-                // Of this node's own earlier lives it is only said here that they are over.
+                // Ignore notifications about this node's own earlier incarnations.
                 Noted::Event(Event::Up(Contact { node, .. }) | Event::Down(node, _)) if node == own => {}
                 Noted::Event(event) => {
                     self.keep_up(&event);
                     events.push(event);
                 }
-                // From death to death it is no news, from death to life an `Up` follows, from life to death a `Down`.
+                // Only a live member needs events here. If a dead node comes alive, foca follows with an `Up`; if a
+                // live node's new incarnation is dead, it follows with a `Down`.
                 Noted::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
                     for event in [Event::Down(new.node, false), Event::Up(new)] {
                         self.keep_up(&event);
@@ -306,8 +313,9 @@ impl Membership {
     }
 }
 
-/// Found by measurement: death is seen by all within some two seconds, at some five small packets a second. A probe every 200 ms and a
-/// suspicion of 1.5 s see it no sooner, and cost twice as much.
+/// Returns the SWIM settings, which were chosen by measurement. All nodes detect a failure within about two seconds, at
+/// a cost of about five small packets per second. Probing every 200 ms with a suspicion timeout of 1.5 s is no faster
+/// and costs twice as much.
 fn settings() -> foca::Config {
     let mut settings = foca::Config::simple();
     settings.probe_period = Duration::from_millis(400);
@@ -328,7 +336,7 @@ fn share_of_sum(contact: &Contact) -> u64 {
 }
 
 impl PartialEq for Contact {
-    /// An address may be known or not: it is the same life all the same.
+    /// Ignores the address, because an incarnation is the same whether or not its address is known.
     fn eq(&self, other: &Self) -> bool {
         (self.node, self.incarnation) == (other.node, other.incarnation)
     }
@@ -375,7 +383,7 @@ impl foca::Runtime<Contact> for Agenda {
     }
 }
 
-/// The bytes of membership packets: what the connection knows comes first, so that it can be left out.
+/// The codec for membership packets. The two node IDs come first, so that they can be stripped before sending.
 struct PacketCodec;
 
 #[derive(Debug)]
@@ -481,7 +489,7 @@ impl foca::Codec<Contact> for PacketCodec {
     }
 }
 
-/// All or nothing, as foca asks for.
+/// Writes either all of `bytes` or nothing, as foca requires.
 fn put_whole(bytes: &[u8], buf: &mut impl BufMut) -> Result<(), BadPacket> {
     if buf.remaining_mut() < bytes.len() {
         return Err(BadPacket);

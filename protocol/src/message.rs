@@ -1,8 +1,8 @@
-//! Messages between nodes: every kind, its bound, and its bytes.
+//! The control messages between nodes, with their size limits and encoding.
 //!
-//! A kind's number and its fields in their order are for ever. A later version may append fields to a message (an older reader
-//! ignores them) and add kinds (it skips them), but neither change a field nor add a variant to an enum. What is appended to a message
-//! is a [`Later`] field, what is appended to the items of a list is told after the list, see [`GrownFew`].
+//! The number of a message kind and the order of its fields must never change. A later version can append fields, which
+//! older nodes ignore, and add kinds, which they skip. It must not change a field or add a variant to an enum. Use
+//! [`Later`] to append a field to a message, and [`GrownFew`] to append fields to the items of a list.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -13,133 +13,136 @@ use crate::fingerprints::Geometry;
 use crate::identity::{Incarnation, Key, NodeId, Version};
 use crate::wire::{self, BODY_MAX, Few, FewBytes, Grown, GrownFew, Header, Later, WireError, frame, split};
 
-/// The version that this code speaks.
+/// The protocol version that this code implements.
 pub const VERSION: u16 = 1;
 
-/// The oldest version that this code understands.
+/// The oldest protocol version that this code understands.
 pub const VERSION_OLDEST: u16 = 1;
 
-/// The first words on a connection, in both directions.
+/// The first message that each side sends on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The version that the sender speaks.
+    /// The sender's protocol version.
     pub version: u16,
-    /// The oldest version that the sender understands.
+    /// The oldest protocol version that the sender understands.
     pub oldest: u16,
-    /// The sender's present life.
+    /// The sender's current incarnation.
     pub incarnation: Incarnation,
     /// Addresses at which the sender can be reached, best first.
     pub addresses: Few<SocketAddr, ADDRESSES_MAX>,
-    /// The greatest life of the receiver that the sender has heard of, zero for none: a receiver whose wall clock went back learns of it here.
+    /// The receiver's highest incarnation known to the sender, or zero. This lets the receiver detect that its wall
+    /// clock has gone back.
     pub yours: Incarnation,
-    /// A check sum of the members that the sender knows: whoever has the same needs no list.
+    /// A checksum of the sender's member list. If the receiver's checksum is equal, no list needs to be sent.
     pub members: u64,
-    /// The sender's name for people, UTF-8. Appended.
+    /// The sender's display name in UTF-8. Older senders omit this field.
     pub name: Later<FewBytes<NODE_NAME_MAX>>,
-    /// The TCP port at which the sender serves clients; zero: the port of its addresses. Appended.
+    /// The TCP port on which the sender serves clients, or zero if it is the port in `addresses`. Older senders omit
+    /// this field.
     pub client_port: Later<u16>,
 }
 
-/// A node's state in short: gossiped whenever it changes.
+/// A summary of a node's state, which is gossiped whenever it changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// The described node.
+    /// The node that the summary describes.
     pub node: NodeId,
-    /// The life in which its inventory's log began.
+    /// The incarnation in which the node's inventory log began.
     pub epoch: Incarnation,
-    /// Counts the heads of this epoch: a greater one is newer.
+    /// The version of this summary within the epoch. A higher value is newer.
     pub beat: u32,
-    /// The last change in the log of the inventory.
+    /// The sequence number of the last change in the inventory log.
     pub sequence: u64,
-    /// Keys in the inventory.
+    /// The number of keys in the inventory.
     pub count: u64,
-    /// How busy it is: 0 idle, 255 overloaded.
+    /// The node's load, from 0 (idle) to 255 (overloaded).
     pub load: u8,
-    /// How much of its store is free for more: 0 full, 255 empty.
+    /// The free share of the node's cache, from 0 (full) to 255 (empty).
     pub room: u8,
-    /// Whether it is about to leave and wants no more work.
+    /// Whether the node is about to leave and accepts no new work.
     pub draining: bool,
-    /// Bytes of the objects in its store. Appended.
+    /// The total size of the node's cached objects, in bytes. Older senders omit this field.
     #[serde(skip)]
     pub bytes: u64,
 }
 
-/// The sender's belief about one member.
+/// The sender's view of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The member's id.
+    /// The member's ID.
     pub node: NodeId,
-    /// In which life.
+    /// The incarnation that this entry describes.
     pub incarnation: Incarnation,
-    /// How often it has refuted a suspicion in this life.
+    /// The number of times that the member has refuted a suspicion in this incarnation.
     pub refutations: u16,
-    /// Whether it lives.
+    /// Whether the member is alive, suspect or down.
     pub state: State,
-    /// Addresses at which it can be reached, best first.
+    /// Addresses at which the member can be reached, best first.
     pub addresses: Few<SocketAddr, ADDRESSES_MAX>,
-    /// The newest head of it.
+    /// The member's newest status summary.
     pub head: Option<Head>,
-    /// [`Hello::name`] of it. Appended.
+    /// The member's [`Hello::name`]. Older senders omit this field.
     #[serde(skip)]
     pub name: FewBytes<NODE_NAME_MAX>,
-    /// [`Hello::client_port`] of it. Appended.
+    /// The member's [`Hello::client_port`]. Older senders omit this field.
     #[serde(skip)]
     pub client_port: u16,
 }
 
-/// Whether a member lives.
+/// The liveness of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// It does.
+    /// The member is up.
     Alive,
-    /// It has not answered lately.
+    /// The member has not responded recently.
     Suspect,
-    /// It does not, until it comes back with a greater incarnation.
+    /// The member is considered dead until it returns with a higher incarnation.
     Down,
 }
 
-/// A change of an inventory.
+/// One entry in an inventory log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// [`Key::short`], little end first.
+    /// [`Key::short`] in little-endian byte order.
     pub short: [u8; 8],
-    /// Added or else removed.
+    /// True if the key was added, false if it was removed.
     pub added: bool,
 }
 
-/// Answers [`Message::Pull`].
+/// The response to [`Message::Pull`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
     /// The epoch of the log.
     pub epoch: Incarnation,
-    /// The sequence after which the changes come.
+    /// The sequence number that precedes the first change.
     pub after: u64,
-    /// Consecutive changes. None, although there are later ones: the log no longer reaches back so far, so pages are needed.
+    /// Consecutive changes. If this is empty although `last` is greater than `after`, the log no longer reaches back
+    /// that far and the receiver must request pages.
     pub changes: Few<Change, CHANGES_MAX>,
-    /// The last change in the log.
+    /// The sequence number of the last change in the log.
     pub last: u64,
 }
 
-/// Answers [`Message::PageAsk`].
+/// The response to [`Message::PageAsk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageAnswer {
     /// The epoch of the log.
     pub epoch: Incarnation,
-    /// The last change that the page contains.
+    /// The sequence number of the last change that the page reflects.
     pub sequence: u64,
-    /// The shape that was asked for.
+    /// The requested table geometry.
     pub shape: Shape,
-    /// Which page.
+    /// The index of the page.
     pub index: u16,
     /// See [`crate::fingerprints::Page::from_parts`].
     pub counts: FewBytes<{ Geometry::BUCKETS_MAX as usize }>,
     /// See [`crate::fingerprints::Page::from_parts`].
     pub remainders: FewBytes<REMAINDERS_MAX>,
-    /// The check sum of the page.
+    /// The checksum of the page.
     pub sum: u64,
 }
 
-/// [`Geometry`] on the wire.
+/// The wire form of [`Geometry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shape {
     /// See [`Geometry::page_bits`].
@@ -148,88 +151,88 @@ pub struct Shape {
     pub buckets: u16,
 }
 
-/// Answers [`Message::AuditAsk`].
+/// The response to [`Message::AuditAsk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {
     /// The epoch of the log.
     pub epoch: Incarnation,
-    /// The last change that the sums contain.
+    /// The sequence number of the last change that the checksums reflect.
     pub sequence: u64,
-    /// The check sum of each page.
+    /// The checksum of each page.
     pub sums: Few<u64, 256>,
 }
 
-/// A home's answer to a claim.
+/// A coordinator's response to a request for a download lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// Fetch it from upstream, for the site.
+    /// The requester downloads the object from upstream on behalf of the site.
     Granted,
-    /// This node has it or is getting it: read from there.
+    /// The requester reads from the given node, which has the object or is downloading it.
     Follow(NodeId),
 }
 
-/// A home's answer about freshness.
+/// A coordinator's response to a freshness query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freshness {
-    /// Ask upstream and say what came of it.
+    /// The requester must revalidate with upstream and report the result.
     Yourself,
-    /// Somebody is asking upstream: the answer will follow.
+    /// Another node is revalidating. The coordinator will send the result later.
     Wait,
-    /// Upstream has confirmed.
+    /// A node has revalidated the key recently enough.
     Known {
-        /// Upstream's version.
+        /// The version that upstream reported as current.
         version: Version,
-        /// How long ago, in milliseconds, rounded up.
+        /// The time since the revalidation, in milliseconds, rounded up.
         age: u32,
-        /// The node that asked upstream, and so has it.
+        /// The node that revalidated the key and therefore has this version.
         by: NodeId,
     },
 }
 
-/// How often something was asked for.
+/// The request count of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
     /// The requested key.
     pub key: Key,
-    /// How often, in units of 1/256 request, decayed.
+    /// The decayed request count, in units of 1/256 request.
     pub amount: u32,
 }
 
-/// Asks to forget something, see [`crate::Input::Forget`].
+/// A request to purge objects. See [`crate::Input::Forget`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forget {
-    /// The order, which is told again and again: known ones are no news.
+    /// The ID of the purge. Purges are sent repeatedly, and the receiver ignores IDs that it already knows.
     pub id: u64,
-    /// How long ago it was given, in milliseconds. What upstream has confirmed since then stays.
+    /// The time since the purge was issued, in milliseconds. Objects revalidated since then are kept.
     pub age: u64,
-    /// Why.
+    /// The reason for the purge.
     pub cause: Cause,
     /// Whether the sender waits for [`Message::Forgot`].
     pub answer: bool,
-    /// The keys or URLs to forget.
+    /// The keys or URLs to purge.
     pub what: What,
 }
 
-/// Why something is to be forgotten.
+/// The reason for a purge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Cause {
-    /// All its upstreams have it no more. What a repository still names stays all the same.
+    /// None of the object's upstreams has it any more. The object is kept if a repository still lists it.
     Gone,
-    /// An operator wants it so.
+    /// An operator requested the purge.
     Purged,
 }
 
-/// The subject of an order to forget.
+/// The target of a purge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum What {
-    /// These keys, which are names of one object.
+    /// The keys of one object.
     Keys(Few<Key, NAMES_MAX>),
-    /// Every URL that begins with this, `http://HOST/` at least, UTF-8.
+    /// Every URL with this UTF-8 prefix, which must include at least `http://HOST/`.
     Below(FewBytes<BELOW_MAX>),
 }
 
 impl What {
-    /// Whether that can be meant: neither nothing nor everything.
+    /// Returns whether the target is valid: it must have at least one key, or a prefix that includes a host.
     pub fn is_sensible(&self) -> bool {
         match self {
             Self::Keys(keys) => !keys.is_empty(),
@@ -241,7 +244,7 @@ impl What {
         }
     }
 
-    /// Whether an object with these names and this URL is meant.
+    /// Returns whether the target matches an object with these keys and this URL.
     pub(crate) fn concerns(&self, names: &[Key], url: &str) -> bool {
         match self {
             Self::Keys(keys) => keys.iter().any(|key| names.contains(key)),
@@ -250,134 +253,139 @@ impl What {
     }
 }
 
-/// A package name and how often it was asked for.
+/// The request count of one package name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameDemand {
-    /// The name, UTF-8.
+    /// The package name in UTF-8.
     pub name: FewBytes<NAME_MAX>,
-    /// How often, in units of 1/256 request, decayed.
+    /// The decayed request count, in units of 1/256 request.
     pub amount: u32,
 }
 
-/// The packages that are most asked for at a node.
+/// The most requested objects and packages on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tops {
-    /// Objects, most wanted first.
+    /// The objects, most requested first.
     pub objects: Few<Demand, TOPS_MAX>,
-    /// Package names, most wanted first.
+    /// The package names, most requested first.
     pub names: Few<NameDemand, TOPS_MAX>,
 }
 
-/// Addresses told of one node.
+/// The maximum number of addresses advertised for one node.
 pub const ADDRESSES_MAX: usize = 4;
-/// Bytes of what people call a node.
+/// The maximum length of a node's display name, in bytes.
 pub const NODE_NAME_MAX: usize = 64;
-/// Members taken from one message.
+/// The maximum number of members accepted in one message.
 pub const MEMBERS_MAX: usize = 400;
-/// Members put into one message: what surely fits [`crate::wire::BODY_MAX`]. Longer lists come in several.
+/// The maximum number of members sent in one message, chosen to always fit [`crate::wire::BODY_MAX`]. Longer lists are
+/// split.
 pub const MEMBERS_SENT: usize = 256;
-/// Heads in one datagram.
+/// The maximum number of `Head` entries in one datagram.
 pub const HEADS_MAX: usize = 20;
-/// Changes in one delta.
+/// The maximum number of changes in one delta.
 pub const CHANGES_MAX: usize = 4096;
-/// Bytes of remainders in one page.
+/// The maximum size of the remainders in one page, in bytes.
 pub const REMAINDERS_MAX: usize = 56 * 1024;
-/// Keys in one renewal.
+/// The maximum number of keys in one lease renewal.
 pub const KEYS_MAX: usize = 256;
-/// Entries in one report of demand.
+/// The maximum number of entries in one demand report.
 pub const DEMANDS_MAX: usize = 256;
-/// Entries in a list of what is wanted most.
+/// The maximum number of entries in each list of `Tops`.
 pub const TOPS_MAX: usize = 16;
-/// Bytes of a package name; longer ones are not counted.
+/// The maximum length of a package name, in bytes. Longer names are truncated.
 pub const NAME_MAX: usize = 64;
-/// Names of one object that is to be forgotten.
+/// The maximum number of keys in one purge.
 pub const NAMES_MAX: usize = 8;
-/// Bytes of what the URLs begin with that are to be forgotten.
+/// The maximum length of the URL prefix in a purge, in bytes.
 pub const BELOW_MAX: usize = 2048;
-/// Bytes of a membership packet.
+/// The maximum size of a membership packet, in bytes.
 pub const SWIM_MAX: usize = 1068;
 
-/// Everything that one node says to another.
+/// A control message from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Message {
-    /// First words.
+    /// The first message on a connection.
     Hello(Hello),
     /// A packet of the membership protocol.
     Swim(FewBytes<SWIM_MAX>),
-    /// The sender's belief about all members, or some.
+    /// The sender's member list, or a part of it.
     Members(GrownFew<Member, MEMBERS_MAX>),
-    /// News of nodes, the sender or others.
+    /// Status summaries of the sender or of other nodes.
     Heads(GrownFew<Head, HEADS_MAX>),
-    /// Asks for the changes of the receiver's inventory in an epoch after a sequence.
+    /// Requests the receiver's inventory changes in the given epoch after the given sequence number.
     Pull(Incarnation, u64),
-    /// Answers it.
+    /// The response to `Pull`.
     Delta(Delta),
-    /// Asks for a page of the receiver's inventory.
+    /// Requests a page of the receiver's inventory.
     PageAsk(Shape, u16),
-    /// Answers it.
+    /// The response to `PageAsk`.
     Page(PageAnswer),
-    /// Asks for the check sums of pages, two to this power in number.
+    /// Requests the checksums of all inventory pages. The value is the base-2 logarithm of the number of pages.
     AuditAsk(u8),
-    /// Answers it.
+    /// The response to `AuditAsk`.
     Audit(Audit),
-    /// Asks the key's home who fetches it. With a node: following that one failed.
+    /// Requests a download lease from the key's coordinator. The optional node is a source that failed.
     Claim(Key, Option<NodeId>),
-    /// Answers it.
+    /// The response to `Claim`.
     Verdict(Key, Verdict),
-    /// The sender is still fetching these; also how a new home learns of a download.
+    /// Renews the sender's download leases. A new coordinator also learns of running downloads from this message.
     Renew(Few<Key, KEYS_MAX>),
-    /// The sender's download has ended, with the object in its store or not.
+    /// Reports that the sender's download has ended, and whether the object is now in its cache.
     Ended(Key, bool),
-    /// Asks the key's home whether upstream has confirmed it in the last so many milliseconds.
+    /// Asks the key's coordinator whether the key was revalidated within the given number of milliseconds.
     Confirm(Key, u32),
-    /// Answers it.
+    /// The response to `Confirm`.
     Freshness(Key, Freshness),
-    /// Upstream's answer: its version, or nothing; how many milliseconds ago it was asked.
+    /// Reports a revalidation: upstream's version (`None` on failure), and the milliseconds since the request was sent.
     Confirmed(Key, Option<Version>, u32),
-    /// How often keys at home at the receiver were asked for at the sender since its last report.
+    /// The sender's request counts since its last report, for keys that the receiver coordinates.
     Demands(Few<Demand, DEMANDS_MAX>),
-    /// Asks the receiver to take a copy from a node.
+    /// Asks the receiver to copy an object from the given node.
     Copy(Key, NodeId),
-    /// Whether a copy was taken.
+    /// The response to `Copy`: whether the sender now has the object.
     Copied(Key, bool),
-    /// The packages that are most asked for at the sender.
+    /// The most requested objects and packages on the sender.
     Tops(Tops),
-    /// The sender leaves now.
+    /// Announces that the sender is leaving the site.
     Bye(Incarnation),
-    /// Asks to forget something.
+    /// Asks the receiver to purge objects.
     Forget(Forget),
-    /// Answers it: so many objects went.
+    /// The response to `Forget`: the ID of the purge and the number of removed objects.
     Forgot(u64, u64),
-    /// Whether the sender, which is held to a limit, downloads from upstream now. Not before it has said so.
+    /// Whether the sender is downloading from upstream under the site's bandwidth limit. Peers assume false until they
+    /// receive this message.
     UsesUplink(bool),
-    /// An upstream, by a name that all nodes give it, has told the sender to leave it alone for so many seconds more. It means the whole site.
+    /// Reports that an upstream has rate-limited the sender for the given number of seconds. The backoff applies to the
+    /// whole site, and all nodes derive the same key for the upstream.
     LeaveAlone(Key, u32),
 }
 
-/// How a message should travel.
+/// The transport for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// As a QUIC datagram: may get lost.
+    /// A QUIC datagram, which can be lost.
     Datagram,
-    /// On the control stream: reliable and in order.
+    /// The control stream, which is reliable and ordered.
     Stream,
 }
 
 macro_rules! kinds {
     ($($name:ident($($field:ident),+) = $number:literal, $lane:ident, $bound:expr;)*) => {
         impl Message {
-            /// The frame of this message.
+            /// Encodes this message as a frame.
             pub fn encode(&self) -> Vec<u8> {
                 match self {
                     $(Self::$name($($field),+) => frame($number, &body(&($($field,)+))),)*
                 }
             }
 
-            /// The first message in `bytes` and the bytes after it. `None` for a kind unknown to this version.
+            /// Decodes the first message in `bytes`, and returns it with the remaining bytes. The message is `None` if
+            /// this version does not know its kind.
             ///
             /// # Errors
-            /// Bytes that are no frame, or a frame that is not what its kind promises.
+            ///
+            /// Fails if the bytes are not a valid frame, or if the body is too long or invalid for its kind.
             pub fn decode(bytes: &[u8]) -> Result<(Option<Self>, &[u8]), WireError> {
                 let (kind, body, rest) = split(bytes)?;
                 let message = match kind {
@@ -391,7 +399,7 @@ macro_rules! kinds {
                 Ok((message, rest))
             }
 
-            /// The greatest body that is taken of a kind.
+            /// Returns the maximum body size accepted for `kind`, in bytes.
             const fn body_max(kind: u8) -> usize {
                 match kind {
                     $($number => $bound,)*
@@ -399,14 +407,14 @@ macro_rules! kinds {
                 }
             }
 
-            /// How this kind travels.
+            /// Returns the transport for this kind of message.
             pub const fn lane(&self) -> Lane {
                 match self {
                     $(Self::$name(..) => Lane::$lane,)*
                 }
             }
 
-            /// The kind's number.
+            /// Returns the number that identifies this kind of message on the wire.
             pub const fn kind(&self) -> u8 {
                 match self {
                     $(Self::$name(..) => $number,)*
@@ -419,7 +427,7 @@ macro_rules! kinds {
     };
 }
 
-// The bounds leave room for fields that later versions append.
+// The size limits leave space for fields that later versions append.
 kinds! {
     Hello(hello) = 1, Stream, 1024;
     Swim(packet) = 2, Datagram, 1090;
@@ -450,10 +458,12 @@ kinds! {
 }
 
 impl Message {
-    /// As [`wire::header`], and holds the length against the bound of the kind, so that no memory is set aside for more than that.
+    /// Parses a frame header like [`wire::header`], and also checks the length against the limit for its kind, so that
+    /// the caller never allocates more than that limit.
     ///
     /// # Errors
-    /// As there, or a message longer than its kind may be: the stream must be given up.
+    ///
+    /// Fails if the header is invalid or the body is too long for its kind. The caller must then close the stream.
     pub fn header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
         let header = wire::header(bytes)?;
         match header {
@@ -464,14 +474,14 @@ impl Message {
 }
 
 fn body<T: Serialize>(fields: &T) -> Vec<u8> {
-    // Can only fail for types without a known length, of which there are none here.
+    // Encoding fails only for sequences of unknown length, and no message contains one.
     let bytes = postcard::to_allocvec(fields);
     debug_assert!(bytes.is_ok(), "a message that can't be encoded");
     bytes.unwrap_or_default()
 }
 
 fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, WireError> {
-    // Remaining bytes are from a later version.
+    // Ignore trailing bytes, which are fields appended by a later version.
     postcard::take_from_bytes(body).map(|(fields, _)| fields).map_err(|_| WireError::BadBody)
 }
 
@@ -487,7 +497,7 @@ impl Grown for Head {
     }
 }
 
-/// The fields appended to [`Member`]: the bytes of its head, its name, its port for clients.
+/// The fields appended to [`Member`]: `Head::bytes`, the display name and the client port.
 type MoreOfMember = (u64, FewBytes<NODE_NAME_MAX>, u16);
 
 impl Grown for Member {

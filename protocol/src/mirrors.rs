@@ -1,7 +1,9 @@
-//! The peers' inventories, as this node knows them: one table of fingerprints for each, kept up by pulling from its owner.
+//! Local copies of the peers' inventories. Each copy, called a mirror here, is a fingerprint table that is updated by
+//! pulling from the peer that owns the inventory.
 //!
-//! A mirror is a hint: the owner's answer to a request is the truth. Only the owner is asked, one question at a time for each peer
-//! and few at once for all. A node that has restarted keeps its old table in use until the new one is complete.
+//! A mirror is only a hint; the owner's response to an object request is authoritative. At most one inventory request
+//! is open per peer, and only a few in total. After a peer restarts, its old table stays in use until the new one is
+//! complete.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -17,42 +19,43 @@ use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::time::Instant;
 
-/// After this long without an answer the question is asked again.
+/// An inventory request is repeated if there is no response within this time.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Between two pulls from one peer, so that a busy one is asked for many changes at once.
+/// The minimum interval between pulls from one peer, so that the changes of a busy peer arrive in batches.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A table for which there was no memory is tried again after this.
+/// The retry delay for a table that did not fit within the memory limit.
 const CRAMPED: Duration = Duration::from_secs(5);
-/// Questions open at once.
+/// The maximum number of concurrent inventory requests.
 const OPEN_MAX: usize = 8;
-/// How often a peer's pages are compared with its own sums.
+/// The interval at which a mirror's page checksums are compared with the owner's.
 const AUDIT_EVERY: Duration = Duration::from_secs(600);
 
 /// The inventories of all peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Mirrors {
     mirrors: BTreeMap<NodeId, Mirror>,
-    /// Bytes that all tables together may take.
+    /// The memory limit for all tables together, in bytes.
     bytes_max: usize,
-    /// When each may be asked the next question; who has waited for longest comes first.
+    /// When the next request can be sent to each peer. The peer that has waited longest comes first.
     waiting: Schedule<NodeId>,
-    /// The questions that are open, and until when an answer is expected.
+    /// The open requests and their deadlines.
     open: BTreeMap<NodeId, (Question, Instant)>,
 }
 
 #[derive(Clone, Debug)]
 struct Mirror {
     table: Table,
-    /// The life of the inventory that the table copies; zero while nothing has been copied.
+    /// The epoch of the inventory that `table` copies, or zero if nothing has been copied yet.
     epoch: Incarnation,
     sequence: u64,
-    /// The owner's state, by its newest head.
+    /// The epoch, sequence number and key count that the owner last reported.
     head: (Incarnation, u64, u64),
     /// A table being filled page by page, to replace `table` when complete.
     fresh: Option<Fresh>,
-    /// Pages to be fetched again because their sums differ.
+    /// The pages that must be fetched again because their checksums differ from the owner's.
     damaged: Vec<u16>,
-    /// A page fetched again and the sequence it was of: changes up to that one are already in it.
+    /// The pages that are newer than `sequence`, each with the sequence number of the last change that it already
+    /// includes.
     repaired: BTreeMap<usize, u64>,
     not_before: Instant,
     audit_at: Instant,
@@ -63,7 +66,7 @@ struct Fresh {
     table: Table,
     epoch: Incarnation,
     next: u16,
-    /// The sequence that each page was of.
+    /// The sequence number at which each page was fetched.
     sequences: Vec<u64>,
 }
 
@@ -79,47 +82,47 @@ impl Mirrors {
         Self { mirrors: BTreeMap::new(), bytes_max, waiting: Schedule::default(), open: BTreeMap::new() }
     }
 
-    /// Takes note of what a live peer's newest head says.
+    /// Records the epoch, sequence number and key count from a live peer's newest `Head`.
     pub(crate) fn announced(&mut self, now: Instant, peer: NodeId, head: (Incarnation, u64, u64), random: &mut Random) {
         let audit_at = now + random.jitter(AUDIT_EVERY);
         self.mirrors.entry(peer).or_insert_with(|| Mirror::new(now, audit_at)).head = head;
         self.schedule(peer);
     }
 
-    /// Forgets a peer that is gone.
+    /// Drops the mirror of a peer that is gone.
     pub(crate) fn forget(&mut self, peer: NodeId) {
         self.mirrors.remove(&peer);
         self.open.remove(&peer);
         self.schedule(peer);
     }
 
-    /// A peer can be asked from now on.
+    /// Resumes requests to a peer that has become reachable.
     pub(crate) fn reachable(&mut self, peer: NodeId) {
         self.schedule(peer);
     }
 
-    /// An open question to a peer whose connection broke will not be answered.
+    /// Abandons the open request to a peer whose connection was lost.
     pub(crate) fn disconnected(&mut self, peer: NodeId) {
         self.open.remove(&peer);
         self.schedule(peer);
     }
 
-    /// Whether `peer` probably has the key with this hash.
+    /// Returns whether `peer` probably has the key with this hash.
     pub(crate) fn holds(&self, peer: NodeId, short: u64) -> bool {
         self.mirrors.get(&peer).is_some_and(|mirror| mirror.table.contains(short))
     }
 
-    /// The peers that probably have the key with this hash, in the order of their ids.
+    /// Returns the peers that probably have the key with this hash, ordered by ID.
     pub(crate) fn holders(&self, short: u64) -> impl Iterator<Item = NodeId> {
         self.mirrors.iter().filter(move |(_, mirror)| mirror.table.contains(short)).map(|(peer, _)| *peer)
     }
 
-    /// Whether the table of `peer` is as its newest head says.
+    /// Returns whether the mirror of `peer` is up to date with its newest `Head`.
     pub(crate) fn is_current(&self, peer: NodeId) -> bool {
         self.mirrors.get(&peer).is_some_and(|mirror| mirror.wants().is_none())
     }
 
-    /// Memory of all tables, in bytes.
+    /// Returns the memory used by all tables, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.mirrors
             .values()
@@ -127,8 +130,8 @@ impl Mirrors {
             .sum()
     }
 
-    /// Asks the next questions, as many as may be open, of peers that are connected. Who is not is passed over until it is
-    /// [`Self::reachable`].
+    /// Sends the requests that are due, up to the concurrency limit. A disconnected peer is skipped until
+    /// [`Self::reachable`] is called for it.
     pub(crate) fn ask(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool, out: &mut Outbox) {
         let late = self.open.iter().filter(|(_, (_, until))| *until <= now).map(|(peer, _)| *peer);
         for peer in late.collect::<Vec<_>>() {
@@ -151,7 +154,8 @@ impl Mirrors {
             return;
         };
         if !fits {
-            // A table that would not fit is left out: such a peer is only asked when it is the home or is followed.
+            // Skip a table that would exceed the memory limit. The peer is then used only as a coordinator or as a
+            // source that a coordinator assigns.
             mirror.not_before = now + CRAMPED;
         } else if let Some(question) = mirror.question(now) {
             out.send(peer, mirror.begin(question));
@@ -160,19 +164,19 @@ impl Mirrors {
         self.schedule(peer);
     }
 
-    /// When there may be something to ask or to ask again.
+    /// Returns when the next request is due or an open request times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let waiting = self.waiting.next().filter(|_| self.open.len() < OPEN_MAX);
         self.open.values().map(|(_, until)| *until).chain(waiting).min()
     }
 
-    /// Says anew when a peer is to be asked next.
+    /// Recomputes when the next request to `peer` is due.
     fn schedule(&mut self, peer: NodeId) {
         let mirror = self.mirrors.get(&peer).filter(|_| !self.open.contains_key(&peer));
         self.waiting.set(peer, mirror.and_then(Mirror::due));
     }
 
-    /// The answer to a pull.
+    /// Handles the response to `Message::Pull`.
     pub(crate) fn delta(&mut self, now: Instant, peer: NodeId, delta: Delta, out: &mut Outbox) {
         self.answered(now, peer, Question::Pull, |mirror| {
             if !mirror.take_delta(&delta) {
@@ -181,7 +185,7 @@ impl Mirrors {
         });
     }
 
-    /// The answer to the question for a page.
+    /// Handles the response to `Message::PageAsk`.
     pub(crate) fn page(&mut self, now: Instant, peer: NodeId, answer: &PageAnswer, out: &mut Outbox) {
         self.answered(now, peer, Question::Page(answer.index), |mirror| {
             mirror.not_before = now;
@@ -193,7 +197,7 @@ impl Mirrors {
         });
     }
 
-    /// The answer to the question for check sums: pages that differ are fetched again.
+    /// Handles the response to `Message::AuditAsk`. Pages whose checksums differ are fetched again.
     pub(crate) fn audit(&mut self, now: Instant, peer: NodeId, audit: &Audit, random: &mut Random) {
         self.answered(now, peer, Question::Audit, |mirror| {
             mirror.audit_at = now + random.jitter(AUDIT_EVERY);
@@ -201,7 +205,7 @@ impl Mirrors {
         });
     }
 
-    /// Has `take` take in an answer, if it is the one that is waited for.
+    /// Calls `take` on the peer's mirror if the response matches the open request. Unsolicited responses are ignored.
     fn answered(&mut self, now: Instant, peer: NodeId, question: Question, take: impl FnOnce(&mut Mirror)) {
         let expected = self.open.get(&peer).is_some_and(|(open, _)| *open == question);
         let Some(mirror) = self.mirrors.get_mut(&peer).filter(|_| expected) else {
@@ -229,13 +233,13 @@ impl Mirror {
         }
     }
 
-    /// The next question that brings the mirror nearer to the owner, if any is needed.
+    /// Returns the next request needed to bring the mirror up to date, if any.
     fn wants(&self) -> Option<Question> {
         let (epoch, sequence, _) = self.head;
         if let Some(fresh) = &self.fresh {
             Some(Question::Page(fresh.next))
         } else if epoch != self.epoch || self.table.outgrown() {
-            // An owner without anything needs no question.
+            // An empty inventory does not need to be fetched.
             (sequence > 0).then_some(Question::Page(0))
         } else if sequence > self.sequence {
             Some(Question::Pull)
@@ -244,18 +248,18 @@ impl Mirror {
         }
     }
 
-    /// When the next question may be asked; none while there will be nothing to ask.
+    /// Returns when the next request is due, or `None` if there is nothing to fetch or audit.
     fn due(&self) -> Option<Instant> {
         let audit = || (self.epoch == self.head.0).then_some(self.audit_at);
         self.wants().map(|_| self.not_before).or_else(audit)
     }
 
-    /// The question to ask now.
+    /// Returns the request that is due now, if any.
     fn question(&self, now: Instant) -> Option<Question> {
         self.due().filter(|due| *due <= now).map(|_| self.wants().unwrap_or(Question::Audit))
     }
 
-    /// The memory that the next question takes, in bytes: only the first page of a new table takes any.
+    /// Returns the estimated size of a new table in bytes, if the next request starts one.
     fn needs(&self) -> Option<usize> {
         let (epoch, _, count) = self.head;
         let repairs = self.epoch == epoch && !self.table.outgrown();
@@ -263,7 +267,7 @@ impl Mirror {
         begins.then(|| usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(3))
     }
 
-    /// The message for a question.
+    /// Builds the message for a request, and allocates a new table if the request starts one.
     fn begin(&mut self, question: Question) -> Message {
         if self.needs().is_some() {
             let (epoch, _, count) = self.head;
@@ -281,12 +285,12 @@ impl Mirror {
         }
     }
 
-    /// False when the changes contradict what the table has: it is then copied anew.
+    /// Applies a delta. Returns false if it contradicts the table, which is then fetched again from scratch.
     fn take_delta(&mut self, delta: &Delta) -> bool {
         if delta.epoch != self.epoch || delta.after != self.sequence {
             self.behind(delta.epoch, delta.last);
         } else if delta.changes.is_empty() && delta.last != self.sequence {
-            // The log doesn't reach back so far: a sequence that was never there makes the mirror begin anew.
+            // The owner's log no longer reaches back this far. Resetting the epoch makes the mirror start again.
             self.behind(delta.epoch, delta.last);
             self.epoch = Incarnation::default();
         } else if !self.apply(delta) {
@@ -296,7 +300,7 @@ impl Mirror {
         true
     }
 
-    /// Pages that differ are damaged.
+    /// Marks the pages whose checksums differ from the owner's as damaged.
     fn take_audit(&mut self, audit: &Audit) {
         let comparable = audit.epoch == self.epoch
             && audit.sequence == self.sequence
@@ -307,14 +311,15 @@ impl Mirror {
         }
     }
 
-    /// The owner itself says that it is elsewhere than its head said.
+    /// Updates `head` if a response shows that the owner has a different epoch or a later sequence number.
     fn behind(&mut self, epoch: Incarnation, last: u64) {
         if epoch != self.head.0 || last > self.head.1 {
             self.head = (epoch, last, self.head.2);
         }
     }
 
-    /// Applies consecutive changes; false when they contradict what the table has, which only a wrong owner or table can bring about.
+    /// Applies consecutive changes. Returns false if they contradict the table, which means that the owner or the table
+    /// is faulty.
     fn apply(&mut self, delta: &Delta) -> bool {
         let mut sound = true;
         for change in delta.changes.iter() {
@@ -345,7 +350,7 @@ impl Mirror {
             return;
         };
         if answer.epoch != fresh.epoch || geometry != fresh.table.geometry() {
-            // The owner has restarted meanwhile: begin again, with the epoch it now has.
+            // The owner has restarted during the transfer. Start again with its new epoch.
             self.behind(answer.epoch, answer.sequence);
             return;
         }
@@ -359,7 +364,8 @@ impl Mirror {
         }
     }
 
-    /// Puts a filled table into use: it is as old as its oldest page, and remembers which pages are newer.
+    /// Activates a complete table. It takes the sequence number of its oldest page, and `repaired` records the pages
+    /// that are newer.
     fn complete(&mut self, fresh: Fresh) {
         let oldest = fresh.sequences.iter().copied().min().unwrap_or(0);
         self.repaired =

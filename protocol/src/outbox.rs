@@ -1,4 +1,4 @@
-//! The queue of actions that the parts of the state machine want done, in order.
+//! The ordered queue of outputs that the components of the state machine produce.
 
 use alloc::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use crate::identity::NodeId;
 use crate::message::{Lane, Message};
 use crate::output::{Output, Why};
 
-/// Outputs not yet polled.
+/// The outputs that the driver has not polled yet.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     queue: VecDeque<Output>,
@@ -22,7 +22,7 @@ impl Outbox {
         self.push(Output::Send { to, frame: message.encode(), lane });
     }
 
-    /// For what would be sent as a datagram otherwise, and must not be lost.
+    /// Sends a message reliably on the control stream, even if its kind normally uses datagrams.
     pub(crate) fn send_on_stream(&mut self, to: NodeId, message: Message) {
         self.push(Output::Send { to, frame: message.encode(), lane: Lane::Stream });
     }
@@ -38,7 +38,7 @@ impl Outbox {
 
 #[cfg(test)]
 impl Outbox {
-    /// All messages that were sent, decoded; other outputs are dropped.
+    /// Drains the queue and returns the decoded messages. Other outputs are dropped.
     pub(crate) fn messages(&mut self) -> alloc::vec::Vec<(NodeId, Message)> {
         let decoded = |output| match output {
             Output::Send { to, frame, .. } => Some((to, Message::decode(&frame).unwrap().0.unwrap())),

@@ -1,4 +1,4 @@
-//! Actions that the state machine wants done, and their reasons.
+//! The actions and notifications that the state machine produces for its driver.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -9,112 +9,114 @@ use crate::cluster::ConnectionId;
 use crate::identity::{Incarnation, Key, NodeId, Version};
 use crate::message::{Cause, Lane, What};
 
-/// Something for the driver to do or to know.
+/// An action for the driver to perform, or a notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Output {
-    /// Send a frame to a connected peer; drop it when the connection is gone.
+    /// Send a frame to a connected peer. Drop the frame if the connection has closed.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// The bytes, as they are.
+        /// The encoded frame, to be sent unchanged.
         frame: Vec<u8>,
-        /// How.
+        /// Whether to use a datagram or the control stream.
         lane: Lane,
     },
-    /// Connect to this address and say [`crate::Input::Connected`] or [`crate::Input::DialFailed`], within 10 s.
+    /// Connect to this address, and report [`crate::Input::Connected`] or [`crate::Input::DialFailed`] within 10 s.
     Dial(SocketAddr),
     /// Close a connection.
     Disconnect {
-        /// With whom.
+        /// The peer at the other end.
         peer: NodeId,
-        /// Which of those with this peer.
+        /// The connection to close. A peer can briefly have more than one.
         connection: ConnectionId,
-        /// For the log.
+        /// The reason, for the log.
         why: Why,
     },
     /// A node has become a live member of the site.
     MemberUp {
         /// The new member.
         peer: NodeId,
-        /// The address at which it says it can be reached.
+        /// The address that the member advertises.
         address: Option<SocketAddr>,
     },
     /// A member has died or left.
     MemberDown(NodeId),
-    /// A node has said that it goes: it is not missing.
+    /// A node has announced its shutdown, so it should not be reported as missing.
     Goodbye(NodeId),
-    /// This node was believed dead and has come back under a new incarnation.
+    /// The site had declared this node dead, and the node has rejoined with a new incarnation.
     Rejoined(Incarnation),
-    /// Another node uses this node's identity: its key was copied, and one of the two needs a new one.
+    /// Another node uses this node's identity. The private key was copied, and one of the two nodes needs a new key.
     DuplicateIdentity,
-    /// Answers [`crate::Input::Claim`]: fetch it from upstream.
+    /// Response to [`crate::Input::Claim`]: download the object from upstream.
     Granted {
-        /// The claimed key.
+        /// The key of the object.
         key: Key,
-        /// Whether the site knows: false when no home answered and this node goes on its own.
+        /// Whether the site knows about the download. False if no coordinator responded and this node proceeds without
+        /// one.
         shared: bool,
     },
-    /// Answers [`crate::Input::Claim`]: read it from this peer, which has it or is getting it.
+    /// Response to [`crate::Input::Claim`]: read the object from a peer that has it or is downloading it.
     Follow {
-        /// The claimed key.
+        /// The key of the object.
         key: Key,
-        /// From whom.
+        /// The peer to read from.
         peer: NodeId,
     },
-    /// Answers [`crate::Input::Confirm`]: ask upstream and say [`crate::Input::Confirmed`].
+    /// Response to [`crate::Input::Confirm`]: revalidate the key with upstream, then report
+    /// [`crate::Input::Confirmed`].
     AskUpstream(Key),
-    /// Answers [`crate::Input::Confirm`]: upstream has confirmed this version.
+    /// Response to [`crate::Input::Confirm`]: a node has recently revalidated the key with upstream.
     Fresh {
-        /// The confirmed key.
+        /// The revalidated key.
         key: Key,
-        /// Which version is current.
+        /// The version that upstream reported as current.
         version: Version,
-        /// How long ago, at most.
+        /// An upper bound on the time since the revalidation.
         age: Duration,
-        /// The node that has this version, if it is not this one.
+        /// The node that revalidated the key and therefore has this version.
         by: NodeId,
     },
-    /// Read this object from a peer into the store, and say [`crate::Input::Copied`].
+    /// Copy an object from a peer into the cache, then report [`crate::Input::Copied`].
     Copy {
         /// The key to copy.
         key: Key,
-        /// From whom.
+        /// The peer to copy from.
         from: NodeId,
     },
-    /// Answers [`crate::Input::Offer`]: who takes it. `None`: nobody can, or there are other copies anyway.
+    /// Response to [`crate::Input::Offer`]: the handover of a key has finished.
     HandedOver {
         /// The offered key.
         key: Key,
-        /// To whom.
+        /// The node that took the object. `None` if no node could take it or other copies already exist.
         to: Option<NodeId>,
     },
-    /// Forget this, if upstream has confirmed it last before that, and say [`crate::Input::Forgot`]. What is only [`Cause::Gone`] stays
-    /// where a repository that is served still names it.
+    /// Purge the matching objects unless they were revalidated after the purge was issued, then report
+    /// [`crate::Input::Forgot`]. If the cause is [`Cause::Gone`], keep objects that a served repository still lists.
     Forget {
-        /// Which order that is.
+        /// The ID of the purge.
         id: u64,
-        /// The keys or URLs to forget.
+        /// The keys or URLs to purge.
         what: What,
-        /// Why.
+        /// The reason for the purge.
         cause: Cause,
-        /// How long ago that was wanted.
+        /// The time since the purge was issued.
         age: Duration,
     },
-    /// Answers [`crate::Input::Forget`]: what the others have forgotten.
+    /// Response to [`crate::Input::Forget`]: the combined result of the purge on the other nodes.
     Forgotten {
-        /// Which order.
+        /// The ID of the purge.
         id: u64,
-        /// Objects, at all of them.
+        /// The total number of objects that the other nodes removed.
         objects: u64,
-        /// Nodes that had any.
+        /// The number of nodes that removed at least one object.
         nodes: u32,
-        /// Nodes that have not answered. They are told again when they are met again.
+        /// The nodes that did not respond. They receive the purge again when they reconnect.
         silent: Vec<NodeId>,
     },
-    /// A peer did what no sound node does. For the log and the counters; what is to be done has been done.
+    /// A peer violated the protocol. The state machine has already reacted; this output is only for logs and metrics.
     Misbehaved {
-        /// The peer in question.
+        /// The offending peer.
         peer: NodeId,
         /// The kind of misbehaviour.
         why: Why,
@@ -125,25 +127,25 @@ pub enum Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Why {
-    /// It sent bytes that are no message.
+    /// The peer sent bytes that are not a valid message.
     Malformed,
-    /// It sent a membership packet that makes no sense.
+    /// The peer sent an invalid membership packet.
     Membership,
-    /// Its inventory contradicts itself.
+    /// The peer's inventory is inconsistent.
     Inventory,
-    /// It sent wrong bytes of an object.
+    /// The peer sent corrupt object data.
     WrongBytes,
-    /// It speaks no version that this node understands.
+    /// The peer supports no protocol version that this node understands.
     Version,
-    /// It misbehaved again and again and is put aside for a while.
+    /// The peer misbehaved repeatedly and is temporarily banned.
     PutAside,
-    /// It sends more than a node has reason to.
+    /// The peer exceeded its message rate limit.
     Flood,
-    /// It did not say who it is in time.
+    /// The peer did not send its `Hello` in time.
     Silent,
-    /// There is another connection with it.
+    /// There is another connection to the same peer.
     Spare,
-    /// It is this node itself, or one that has its key.
+    /// The peer is this node itself, or a node with a copy of its private key.
     Myself,
     /// There are too many connections.
     TooMany,

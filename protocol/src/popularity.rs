@@ -1,6 +1,6 @@
-//! Popularity: counters that halve every minute, for objects, or every month, for package names.
+//! Decaying request counters. Counters for objects halve every minute, and counters for package names every month.
 //!
-//! Fixed point and without logarithms, so that every machine comes to the same numbers.
+//! The arithmetic is fixed-point and avoids logarithms, so that every machine computes the same values.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -8,16 +8,16 @@ use core::time::Duration;
 
 use crate::time::Instant;
 
-/// The time in which a counter without requests halves.
+/// The time in which a counter halves if there are no requests.
 pub(crate) const HALF_LIFE: Duration = Duration::from_secs(60);
 
-/// The same for package names: a new version comes weeks after the last one was asked for.
+/// The half-life for package names. It is long because a new version can appear weeks after the last request.
 pub(crate) const NAME_HALF_LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// One request, in the units of all amounts.
+/// The amount that one request adds to a counter.
 pub const REQUEST: u32 = 256;
 
-/// A count of requests in which those of one half-life ago weigh half.
+/// A request count in which each request loses half its weight per half-life.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Counter {
     amount: u32,
@@ -33,7 +33,7 @@ impl Counter {
         self.add_over(HALF_LIFE, now, amount);
     }
 
-    /// Returns the remaining amount, exact at whole half-lives and linear in between.
+    /// Returns the decayed amount, which is exact at whole half-lives and interpolated linearly in between.
     pub(crate) fn amount(&self, now: Instant) -> u32 {
         self.amount_over(HALF_LIFE, now)
     }
@@ -53,7 +53,7 @@ impl Counter {
     }
 }
 
-/// Counters of many things, bounded: when there are too many, the least asked for are forgotten.
+/// A bounded set of counters. When it is full, the least requested keys are dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Popularity<K> {
     counters: BTreeMap<K, Counter>,
@@ -77,7 +77,7 @@ impl<K: Ord + Clone> Popularity<K> {
         self.counters.get(key).map_or(0, |counter| counter.amount_over(self.half_life, now))
     }
 
-    /// The `count` most asked for, most first; equal ones in their own order.
+    /// Returns up to `count` keys, most requested first. Ties are ordered by key.
     pub(crate) fn tops(&self, now: Instant, count: usize) -> Vec<(K, u32)> {
         let mut all: Vec<_> = self
             .counters
@@ -90,7 +90,7 @@ impl<K: Ord + Clone> Popularity<K> {
         all
     }
 
-    /// A quarter goes at once, so that the sorting is paid for by many additions.
+    /// Drops the least requested quarter of the counters at once, to amortise the cost of selecting them.
     fn forget_least(&mut self, now: Instant) {
         let half_life = self.half_life;
         let mut amounts: Vec<u32> = self.counters.values().map(|it| it.amount_over(half_life, now)).collect();
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(counter.amount(seconds(60)), 512);
         assert_eq!(counter.amount(seconds(120)), 256);
         assert_eq!(counter.amount(seconds(1_000_000_000)), 0);
-        // A clock that went back does no harm.
+        // A time in the past causes no decay.
         counter.add(seconds(60), 1);
         assert_eq!(counter.amount(seconds(0)), 513);
     }

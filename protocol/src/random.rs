@@ -1,9 +1,9 @@
-//! Pseudo-random numbers from a seed that is given: for choosing whom to gossip with and for jitter, never for secrets.
+//! Seeded pseudo-random numbers for choosing gossip partners and for jitter. Never use them for secrets.
 
 use core::convert::Infallible;
 use core::time::Duration;
 
-/// SplitMix64: one word of state, full period, good enough to choose among peers.
+/// The SplitMix64 generator. It has one word of state and a full period, which is good enough for choosing peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
@@ -17,17 +17,17 @@ impl Random {
         mix(self.0)
     }
 
-    /// A number below `bound`; zero when the bound is zero.
+    /// Returns a number below `bound`, or zero if `bound` is zero.
     pub(crate) const fn below(&mut self, bound: usize) -> usize {
         ((self.next() as u128 * bound as u128) >> 64) as usize
     }
 
-    /// A duration between `base` and one and a half times that, so that nodes started together do not stay in step.
+    /// Returns a duration between 1 and 1.5 times `base`, so that nodes started together do not stay synchronised.
     pub(crate) fn jitter(&mut self, base: Duration) -> Duration {
         base + base / 128 * (self.next() % 64) as u32
     }
 
-    /// Up to `count` different members of `from`, in random order.
+    /// Returns up to `count` distinct elements of `from`, in random order.
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T], count: usize) -> alloc::vec::Vec<T> {
         let mut pool = from.to_vec();
         let count = count.min(pool.len());
@@ -40,7 +40,7 @@ impl Random {
     }
 }
 
-/// The finalizer of SplitMix64: every bit of the input reaches every bit of the output. Not for secrets.
+/// The SplitMix64 finaliser, in which every input bit affects every output bit. It is not cryptographically secure.
 pub(crate) const fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

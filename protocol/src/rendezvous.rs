@@ -1,10 +1,12 @@
-//! The home of a key: highest random weight hashing over the live members.
+//! Chooses the coordinator of a key by rendezvous (highest random weight) hashing over the live members.
 //!
-//! A member that comes or goes moves only the keys that it gains or loses, and everybody computes the same without asking.
+//! Every node computes the same result without communication. When a member joins or leaves, only the keys that it
+//! gains or loses change their coordinator.
 
 use crate::identity::{Key, NodeId, affinity};
 
-/// The home of `key` among `members`, and the one that takes over when it is gone. `None` where there are too few.
+/// Returns the coordinator for `key` among `members`, and the deputy that takes over if the coordinator is gone. Either
+/// is `None` if there are too few members.
 pub fn home_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId>) -> (Option<NodeId>, Option<NodeId>) {
     let (mut first, mut second) = (None, None);
     for member in members {
@@ -19,7 +21,7 @@ pub fn home_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId>) -> (
     (first.map(|(_, node)| node), second.map(|(_, node)| node))
 }
 
-/// The home of `key` among `members`.
+/// Returns the coordinator for `key` among `members`.
 pub fn home(key: Key, members: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
     home_and_deputy(key, members).0
 }

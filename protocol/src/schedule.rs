@@ -1,10 +1,10 @@
-//! Timers: at most one for each thing, the earliest first.
+//! A timer queue with at most one timer per key.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
 use crate::time::Instant;
 
-/// A queue of things by time, in which a thing can be moved.
+/// A queue of keys ordered by due time, in which a key can be rescheduled.
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule<K> {
     times: BTreeMap<K, Instant>,
@@ -12,7 +12,7 @@ pub(crate) struct Schedule<K> {
 }
 
 impl<K: Copy + Ord> Schedule<K> {
-    /// From now on `key` is due at `at`, or not at all.
+    /// Schedules `key` for the time `at`, replacing its previous timer. `None` cancels the timer.
     pub(crate) fn set(&mut self, key: K, at: Option<Instant>) {
         let before = match at {
             Some(at) => self.times.insert(key, at),
@@ -25,12 +25,12 @@ impl<K: Copy + Ord> Schedule<K> {
         at.map(|at| self.order.insert((at, key)));
     }
 
-    /// When the next thing is due.
+    /// Returns the earliest due time.
     pub(crate) fn next(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
-    /// Returns the thing that is due first.
+    /// Returns the key with the earliest due time.
     pub(crate) fn first(&self) -> Option<K> {
         self.order.first().map(|(_, key)| *key)
     }
@@ -39,7 +39,7 @@ impl<K: Copy + Ord> Schedule<K> {
         self.order.len()
     }
 
-    /// Takes out what has been due for longest, if anything is.
+    /// Removes and returns the most overdue key, if any key is due.
     pub(crate) fn pop(&mut self, now: Instant) -> Option<K> {
         let (_, key) = self.order.first().copied().filter(|(at, _)| *at <= now)?;
         self.set(key, None);

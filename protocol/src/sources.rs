@@ -1,11 +1,14 @@
-//! One object from several peers: which bytes to ask of whom, and when.
+//! Schedules the download of one object from several peers.
 //!
-//! One peer is asked first. Another is asked for the second half of what is left while the first would take long; for the same bytes
-//! when it falls silent or crawls to its end; and for the rest when it fails. Whoever has done its part takes half of another's. Bytes
-//! are asked for twice only from a peer that seems to have stalled, and of two that send the same one is called off as soon as it is
-//! clear which is alive. Nobody sends for long what has come from elsewhere: it is called off and asked for what follows.
+//! The download starts with one peer. If that peer is slow, another takes over the second half of its remaining range.
+//! If it stalls, or is slow and has too little left to split, another peer is asked for the same bytes. If it fails,
+//! another peer sends the rest. A peer that finishes its range takes half of a slow peer's range.
 //!
-//! The driver calls [`Sources::poll`] until it says nothing more: after each event, and at [`Sources::deadline`].
+//! Bytes are requested twice only after an apparent stall, and one of the two requests is cancelled as soon as it is
+//! clear which peer is delivering. A request that would deliver many bytes already obtained elsewhere is cancelled and
+//! restarted after them.
+//!
+//! The driver calls [`Sources::poll`] until it returns `None`, after each event and at [`Sources::deadline`].
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -17,44 +20,45 @@ use crate::identity::NodeId;
 use crate::time::Instant;
 use crate::transfer::GROUP;
 
-/// Requests for one object at the same time.
+/// The maximum number of concurrent requests for one object.
 pub const REQUESTS_MAX: usize = 4;
-/// A request that will take longer than this is slow: another peer helps.
+/// A request with more than this much time remaining is slow, and another peer takes over part of it.
 const SLOW: Duration = Duration::from_secs(1);
-/// A peer that would send more than this of what is not missing is asked anew: it costs a turn there and back, and what is under way.
+/// A request is restarted if it would first deliver more than this many unneeded bytes. A restart costs a round trip
+/// and the data in flight.
 const SKIPPED: u64 = 4 * GROUP;
-/// How fast a peer sends is measured over so long.
+/// The window over which a peer's transfer rate is measured.
 const WINDOW: Duration = Duration::from_millis(250);
 
-/// Names a request of one [`Sources`]; later ones are greater.
+/// Identifies a request within one [`Sources`]. Later requests have higher IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(u32);
 
 /// The next step for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Ask a peer for these bytes, and tell what comes of it under this name.
+    /// Request a byte range from a peer, and report its progress under the ID `request`.
     Ask {
-        /// The name.
+        /// The ID of the new request.
         request: RequestId,
         /// The peer to read from.
         peer: NodeId,
-        /// Offsets of the bytes. But for the very first one and the last they are borders of groups.
+        /// The byte range. Its bounds are group boundaries, except at the start and the end of the wanted data.
         bytes: Range<u64>,
     },
-    /// Read no further: the rest is not wanted, or comes from another.
+    /// Cancel a request, because its remaining bytes are not needed or come from another peer.
     CallOff(RequestId),
 }
 
-/// See the module head.
+/// The state machine that assigns the missing byte ranges of one object to peers.
 #[derive(Clone, Debug)]
 pub struct Sources {
-    /// The missing ranges: ascending, apart from each other.
+    /// The missing ranges, ascending and disjoint.
     missing: Vec<Range<u64>>,
-    /// Peers that are not asked for anything now, best first.
+    /// The peers without a running request, best first.
     idle: VecDeque<Source>,
     requests: Vec<Request>,
-    /// How many are to send at the same time.
+    /// The target number of concurrent requests.
     at_once: usize,
     called_off: Vec<RequestId>,
     next: u32,
@@ -64,20 +68,21 @@ pub struct Sources {
 struct Request {
     id: RequestId,
     source: Source,
-    /// The bytes still to come from it.
+    /// The range that the peer still has to deliver.
     left: Range<u64>,
-    /// The end that was asked for; the last part may have been given to another.
+    /// The end of the range originally requested. It exceeds `left.end` if another peer has taken over the tail.
     asked_end: u64,
     heard_at: Instant,
     measured_at: Instant,
-    /// Bytes since `measured_at`.
+    /// The number of bytes received since `measured_at`.
     measured: u64,
-    /// Bytes per second, once it has been measured.
+    /// The transfer rate in bytes per second, once it has been measured.
     rate: Option<u64>,
 }
 
 impl Sources {
-    /// `wanted`: offsets, ascending and apart from each other. `sources`: who has it, best first.
+    /// Creates a schedule for the byte ranges in `wanted`, which must be ascending and disjoint. `sources` lists the
+    /// peers that have the object, best first.
     pub fn new(wanted: impl IntoIterator<Item = Range<u64>>, sources: impl IntoIterator<Item = Source>) -> Self {
         Self {
             missing: wanted.into_iter().filter(|range| !range.is_empty()).collect(),
@@ -89,22 +94,22 @@ impl Sources {
         }
     }
 
-    /// Returns the missing ranges: ascending, apart from each other.
+    /// Returns the missing ranges, ascending and disjoint.
     pub fn missing(&self) -> &[Range<u64>] {
         &self.missing
     }
 
-    /// Bytes are missing and no peer is left to ask: the rest has to come from elsewhere.
+    /// Returns whether bytes are missing and no peer is left, so that the rest must come from another source.
     pub fn is_exhausted(&self) -> bool {
         !self.missing.is_empty() && self.requests.is_empty() && self.idle.is_empty()
     }
 
-    /// One that sends is slow, and nobody is left who could help it.
+    /// Returns whether a request is slow and no idle peer is available to take over part of it.
     pub fn is_short_of_peers(&self) -> bool {
         self.idle.is_empty() && self.requests.len() < REQUESTS_MAX && self.requests.iter().any(Request::is_slow)
     }
 
-    /// A peer has it, too: it is asked when all others are busy. One that is known already stays where it is.
+    /// Adds a peer as the least preferred source. Does nothing if the peer is already a source.
     pub fn also(&mut self, source: Source) {
         let mut known = self.idle.iter().chain(self.requests.iter().map(|request| &request.source));
         if known.all(|known| known.peer != source.peer) {
@@ -112,7 +117,7 @@ impl Sources {
         }
     }
 
-    /// Bytes have come, and are right.
+    /// Records that `bytes` have arrived and passed verification.
     pub fn arrived(&mut self, now: Instant, request: RequestId, bytes: Range<u64>) {
         subtract(&mut self.missing, &bytes);
         let Some(index) = self.requests.iter().position(|each| each.id == request) else { return };
@@ -121,22 +126,23 @@ impl Sources {
         one.heard_at = now;
         one.measured += bytes.end - bytes.start;
         one.measure(now);
-        // Of two that were asked for the same the later one is right to send it, and the earlier one when it is quick again.
+        // Resolve overlapping requests. The newer request wins as soon as it delivers; the older one wins only if it is
+        // fast again.
         let (left, is_slow) = (one.left.clone(), one.is_slow());
         self.end(|each| each.id != request && overlap(&each.left, &left) && (each.id < request || !is_slow));
     }
 
-    /// These bytes have come from elsewhere, or are about to: no peer is asked for them.
+    /// Records that `bytes` have come, or will come, from another source, so that they are not requested from a peer.
     pub fn elsewhere(&mut self, bytes: &Range<u64>) {
         subtract(&mut self.missing, bytes);
     }
 
-    /// A peer is of no more use for this object: it broke off, sent wrong bytes or was silent for too long.
+    /// Drops a request and its peer after a broken connection, corrupt data or a timeout.
     pub fn failed(&mut self, request: RequestId) {
         self.requests.retain(|each| each.id != request);
     }
 
-    /// The next thing to do now, if there is any.
+    /// Returns the next action for the driver, if any.
     pub fn poll(&mut self, now: Instant) -> Option<Action> {
         self.requests.iter_mut().for_each(|request| request.measure(now));
         self.end_what_is_done();
@@ -164,7 +170,7 @@ impl Sources {
         Some(ask)
     }
 
-    /// When to poll again at the latest, if nothing happens before.
+    /// Returns when to poll again if no event occurs earlier.
     pub fn deadline(&self, now: Instant) -> Option<Instant> {
         if self.idle.is_empty() || self.requests.len() >= REQUESTS_MAX {
             return None;
@@ -174,7 +180,7 @@ impl Sources {
         sending.map(|request| silent(request).min(request.measured_at + WINDOW)).min()
     }
 
-    /// Those that have brought everything, or have nothing more to bring that is missing, or not soon.
+    /// Ends the requests that are complete or would not deliver any missing bytes soon.
     fn end_what_is_done(&mut self) {
         let missing = core::mem::take(&mut self.missing);
         let is_next = |range: &Range<u64>, left: &Range<u64>| {
@@ -193,12 +199,12 @@ impl Sources {
             if over.left.start < over.asked_end {
                 self.called_off.push(over.id);
             }
-            // A source that has delivered its part is known to be good.
+            // Prefer a source that has delivered its whole range, because it is known to work.
             if over.left.is_empty() { self.idle.push_front(over.source) } else { self.idle.push_back(over.source) }
         }
     }
 
-    /// The first missing bytes that nobody is sending.
+    /// Returns the first missing range that no active request covers. Stalled requests do not count.
     fn unasked(&self, now: Instant) -> Option<Range<u64>> {
         let sending = || self.requests.iter().filter(|request| !request.has_stalled(now)).map(|request| &request.left);
         self.missing.iter().find_map(|gap| {
@@ -212,7 +218,7 @@ impl Sources {
         })
     }
 
-    /// The one that will take longest, if that is too long and there is a part to take from it.
+    /// Returns the index of the slow request with the most time remaining, among those that can be split.
     fn slowest(&self, now: Instant) -> Option<usize> {
         let helped = |request: &&Request| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
         let slowest = self.requests.iter().filter(helped).max_by_key(|request| request.remaining())?.id;
@@ -237,11 +243,11 @@ impl Request {
 
     fn give_up_half(&mut self, now: Instant) {
         self.left.end = (self.left.start + (self.left.end - self.left.start) / 2).next_multiple_of(GROUP);
-        // Whether that was enough is seen when it has been measured again.
+        // Measure again before deciding whether the request is still slow.
         (self.measured_at, self.measured, self.rate) = (now, 0, None);
     }
 
-    /// Until the last byte, as far as that has been measured.
+    /// Returns the estimated time to the last byte, or `None` if the rate has not been measured yet.
     fn remaining(&self) -> Option<Duration> {
         let left = u128::from(self.left.end.saturating_sub(self.left.start)) * 1000;
         let millis = left / u128::from(self.rate?.max(1));
@@ -256,7 +262,7 @@ impl Request {
         self.left.end.saturating_sub(self.left.start) > 2 * GROUP
     }
 
-    /// Is it time to ask another for the same?
+    /// Returns whether the same bytes should be requested from another peer.
     fn has_stalled(&self, now: Instant) -> bool {
         now.since(self.heard_at) >= self.source.hedge_after || (self.is_slow() && !self.can_be_split())
     }

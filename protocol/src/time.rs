@@ -1,26 +1,26 @@
-//! Time as the state machine sees it: whatever the driver says it is. Monotonic, with an origin that only the driver knows.
+//! The state machine's monotonic time, which the driver supplies.
 
 use core::ops::Add;
 use core::time::Duration;
 
-/// A moment of the node's own monotonic clock, in microseconds since an origin of the driver's choice.
+/// A point on the node's monotonic clock, in microseconds since an origin that the driver chooses.
 ///
-/// Moments of two nodes are never compared.
+/// Instants from different nodes are never compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
 
 impl Instant {
-    /// The moment `micros` microseconds after the origin.
+    /// Returns the instant `micros` microseconds after the origin.
     pub const fn from_micros(micros: u64) -> Self {
         Self(micros)
     }
 
-    /// Microseconds since the origin.
+    /// Returns the number of microseconds since the origin.
     pub const fn as_micros(self) -> u64 {
         self.0
     }
 
-    /// How long after `earlier` this is; zero when it is not.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than this instant.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
@@ -29,7 +29,7 @@ impl Instant {
 impl Add<Duration> for Instant {
     type Output = Self;
 
-    /// Saturates: the far future is as good as any later moment.
+    /// Saturates on overflow, because the maximum instant is never reached in practice.
     fn add(self, duration: Duration) -> Self {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(micros))

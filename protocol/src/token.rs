@@ -1,44 +1,45 @@
-//! The site token: the one secret that makes nodes a site, its spelling, and what is derived from it.
+//! The site token, which is the secret shared by all nodes of a site: its text form and the values derived from it.
 //!
-//! Pure: the random bits are an argument, and nothing here prints the secret but [`Token::spelled`].
+//! The caller supplies the random bits. Only [`Token::spelled`] reveals the secret.
 
 use alloc::string::String;
 use core::fmt;
 
-/// 160 secret bits. Whoever has them is a member of the site and may admit others.
+/// A 160-bit secret. Anyone who has it can join the site and admit other nodes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token([u8; SECRET]);
 
-/// Why some text is not a token.
+/// The reason why a string is not a valid token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BadToken {
-    /// It does not begin with `im1`.
+    /// The string does not begin with `im1`.
     Prefix,
-    /// It is longer or shorter than a token.
+    /// The string is too long or too short.
     Length,
-    /// It holds a character that base32 (RFC 4648) has not.
+    /// The string contains a character outside the base32 alphabet (RFC 4648).
     Character,
-    /// The check sum does not fit: a letter is wrong or missing.
+    /// The checksum does not match, usually because of a typing error.
     CheckSum,
 }
 
 const PREFIX: &str = "im1";
 const SECRET: usize = 20;
 const CHECK: usize = 5;
-/// Base32 spells 5 bytes in 8 characters: 25 bytes are 40 characters, without padding.
+/// Base32 encodes 5 bytes as 8 characters, so 25 bytes take 40 characters and need no padding.
 const SPELLED: usize = (SECRET + CHECK) / 5 * 8;
-/// RFC 4648 section 6, in lower case: easier to read aloud and to type.
+/// The alphabet of RFC 4648, section 6, in lower case because that is easier to read aloud and to type.
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 impl Token {
-    /// The token of these bits, which must come from the operating system's entropy.
+    /// Creates a token from `secret`, which must come from the operating system's random number generator.
     pub const fn from_entropy(secret: [u8; SECRET]) -> Self {
         Self(secret)
     }
 
-    /// Reads a token as people write it: case and white space at the ends don't matter.
+    /// Parses a token, ignoring case and surrounding whitespace.
     ///
     /// # Errors
+    ///
     /// See [`BadToken`].
     pub fn parse(text: &str) -> Result<Self, BadToken> {
         let text = text.trim();
@@ -58,7 +59,8 @@ impl Token {
         if token.check() == check { Ok(token) } else { Err(BadToken::CheckSum) }
     }
 
-    /// The token as text. This is the secret itself: for a file of mode 0600 and for the person who asks, never for a log.
+    /// Returns the token as text. This is the secret itself: write it only to a file with mode 0600 or show it to a
+    /// user who requested it, and never log it.
     pub fn spelled(&self) -> String {
         let mut bytes = [0; SECRET + CHECK];
         bytes[..SECRET].copy_from_slice(&self.0);
@@ -74,12 +76,13 @@ impl Token {
         text
     }
 
-    /// The seed of the Ed25519 key of the site's certificate authority. As secret as the token.
+    /// Returns the seed for the Ed25519 key of the site's certificate authority. It is as secret as the token.
     pub fn authority_seed(&self) -> [u8; 32] {
         blake3::derive_key("imirror 2026 site authority Ed25519 seed", &self.0)
     }
 
-    /// The public name of the site, as announced by mDNS: says which nodes belong together, proves nothing, betrays nothing.
+    /// Returns the public site ID that is announced over mDNS. It shows which nodes belong together, but does not prove
+    /// membership or reveal the token.
     pub fn site_id(&self) -> SiteId {
         let hash = blake3::derive_key("imirror 2026 public site id", &self.0);
         let mut id = [0; 10];
@@ -95,7 +98,7 @@ impl Token {
     }
 }
 
-/// The public name of a site; see [`Token::site_id`].
+/// The public ID of a site. See [`Token::site_id`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SiteId([u8; 10]);
 

@@ -1,12 +1,17 @@
-//! How one node asks another for an object: the words on a stream of its own, before and between the bytes of the content.
+//! The protocol for transferring an object between nodes. Each request uses its own stream.
 //!
-//! The asker sends one [`Get`]; the peer answers with one [`Answer`]. After [`Answer::Finished`] come, without frames, the list of
-//! chaining values (if it was asked for) and the whole groups that cover the spans, in ascending order ([`groups_of`]); a stream that
-//! ends before is broken off. After [`Answer::Growing`] come [`Answer::Piece`]s of the first span as the bytes arrive (an empty one
-//! says that the peer itself is waiting), and [`Answer::Complete`] or [`Answer::BrokenOff`]. When only the head was asked for nothing
-//! follows it. Ages are told and no times: the clocks of two nodes are never compared.
+//! The requester sends one [`Get`], and the peer responds with one [`Answer`]. If only metadata was requested, nothing
+//! follows.
 //!
-//! As in [`crate::message`], a kind's number and its fields in their order are for ever; a later version may append fields and kinds.
+//! [`Answer::Finished`] is followed by unframed data: the list of BLAKE3 chaining values, if requested, and then the
+//! whole groups that cover the spans, in ascending order (see [`groups_of`]). If the stream ends early, the transfer
+//! was interrupted.
+//!
+//! [`Answer::Growing`] is followed by [`Answer::Piece`] frames for the first span as the bytes arrive, and finally by
+//! [`Answer::Complete`] or [`Answer::BrokenOff`]. An empty piece means that the peer is itself waiting for data.
+//!
+//! Messages carry ages instead of timestamps, so the clocks of two nodes are never compared. As in [`crate::message`],
+//! kind numbers and field order must never change, but a later version can append fields and add kinds.
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -16,142 +21,145 @@ use serde::{Deserialize, Serialize};
 use crate::identity::Key;
 use crate::wire::{BODY_MAX, Few, FewBytes, WireError, frame, frame_head, split};
 
-/// Bytes of a group, the least that can be checked by itself: 64 chunks of BLAKE3.
+/// The size in bytes of a group, the smallest unit that can be verified independently. A group is 64 BLAKE3 chunks.
 pub const GROUP: u64 = 64 * 1024;
-/// The greatest object that is transferred, in bytes: its list takes 32 MiB.
+/// The maximum size of a transferred object, in bytes. Its list of chaining values takes 32 MiB.
 pub const OBJECT_MAX: u64 = 64 << 30;
-/// Spans in one request.
+/// The maximum number of spans in one request.
 pub const SPANS_MAX: usize = 16;
-/// Fields in a head.
+/// The maximum number of HTTP headers in a description.
 pub const FIELDS_MAX: usize = 64;
-/// Bytes of a field's name.
+/// The maximum length of a header name, in bytes.
 pub const FIELD_NAME_MAX: usize = 128;
-/// Bytes of a field's value.
+/// The maximum length of a header value, in bytes.
 pub const FIELD_VALUE_MAX: usize = 8 * 1024;
-/// Bytes of the URL that an object is known by.
+/// The maximum length of an object's URL, in bytes.
 pub const NAME_MAX: usize = 16 * 1024;
-/// Bytes of a repository's digest (SHA-512).
+/// The maximum length of a repository's digest in bytes, which is enough for SHA-512.
 pub const DIGEST_MAX: usize = 64;
-/// Bytes in a [`Answer::Piece`].
+/// The maximum size of an [`Answer::Piece`], in bytes.
 pub const PIECE_MAX: usize = BODY_MAX;
 
-/// The kind of [`Get`].
+/// The frame kind of [`Get`].
 const GET: u8 = 1;
 const GET_MAX: usize = 1024;
 const HEAD_MAX: usize = 48 * 1024;
 const WORD_MAX: usize = 128;
 
-/// Asks for an object.
+/// A request for an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Get {
     /// The requested key.
     pub key: Key,
-    /// Only this very content will do (BLAKE3): what is missing of it is asked for.
+    /// If set, only the content with this BLAKE3 hash is acceptable. This is used to request missing parts of an
+    /// object.
     pub known: Option<[u8; 32]>,
-    /// How much of the answer.
+    /// Whether to send the content or only the metadata.
     pub want: Want,
-    /// Whether the list of chaining values is to come before the content. Whoever has it already can do without.
+    /// Whether to send the list of chaining values before the content. A requester that already has the list can skip
+    /// it.
     pub list: bool,
-    /// Which bytes. None: all.
+    /// The requested byte ranges. An empty list requests the whole object.
     pub spans: Few<Span, SPANS_MAX>,
 }
 
-/// How much of an answer is wanted.
+/// The parts of an object that a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Want {
-    /// Only what is known of the object.
+    /// Only the metadata.
     Head,
-    /// That and the content.
+    /// The metadata and the content.
     Content,
 }
 
-/// Bytes from `start` to before `end`; an end after the object's means its end.
+/// The byte range `start..end`. An `end` beyond the object's size means the end of the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
-    /// The first byte.
+    /// The offset of the first byte.
     pub start: u64,
-    /// The byte after the last.
+    /// The offset just past the last byte.
     pub end: u64,
 }
 
-/// Upstream's description of an object.
+/// The metadata of an object, taken from upstream's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
-    /// The status of upstream's answer.
+    /// The HTTP status of upstream's response.
     pub status: u16,
-    /// Its fields that are worth keeping.
+    /// The response headers that are cached with the object.
     pub fields: Few<Field, FIELDS_MAX>,
-    /// Which class the asked node counts it to, by the number that both sides give it.
+    /// The numeric code of the content class that the serving node assigned to the object.
     pub class: u8,
     /// A digest that the content was or will be checked against.
     pub digest: Option<Digest>,
-    /// The URL of which the key is the hash: whoever copies it for others has not been asked for it by that.
+    /// The URL from which the key was derived. A node that replicates the object has no client request to take the URL
+    /// from.
     pub name: FewBytes<NAME_MAX>,
 }
 
-/// A field of a head.
+/// An HTTP header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Field {
-    /// Its name.
+    /// The header name.
     pub name: FewBytes<FIELD_NAME_MAX>,
-    /// Its value.
+    /// The header value.
     pub value: FewBytes<FIELD_VALUE_MAX>,
 }
 
-/// A digest that a repository names.
+/// A digest from repository metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    /// By the number that both sides give it.
+    /// The numeric code of the hash algorithm.
     pub algorithm: u8,
-    /// The digest.
+    /// The raw bytes of the digest.
     pub bytes: FewBytes<DIGEST_MAX>,
 }
 
-/// An object that is all there.
+/// The metadata of a complete object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finished {
-    /// Upstream's description.
+    /// The metadata from upstream's response.
     pub description: Description,
-    /// The BLAKE3 of the content.
+    /// The BLAKE3 hash of the content.
     pub object: [u8; 32],
-    /// Its length in bytes, at most [`OBJECT_MAX`].
+    /// The content length in bytes, at most [`OBJECT_MAX`].
     pub size: u64,
-    /// How long ago it was stored, in milliseconds.
+    /// The time since the object was cached, in milliseconds.
     pub stored_age: u64,
-    /// How long ago upstream confirmed that it was current, in milliseconds.
+    /// The time since the object was last revalidated with upstream, in milliseconds.
     pub confirmed_age: u64,
 }
 
-/// An object that is still coming.
+/// The metadata of an object that is still being downloaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Growing {
-    /// Upstream's description.
+    /// The metadata from upstream's response.
     pub description: Description,
-    /// Its length in bytes, if upstream told it.
+    /// The content length in bytes, if upstream sent it.
     pub total: Option<u64>,
 }
 
-/// Everything that is said to a [`Get`].
+/// A frame in the response to a [`Get`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Answer {
-    /// It is all there.
+    /// The peer has the complete object.
     Finished(Finished),
-    /// It is still coming.
+    /// The peer is still downloading the object.
     Growing(Growing),
-    /// It is not here, or not in the version asked for.
+    /// The peer does not have the object, or not in the requested version.
     NotHere,
-    /// It may be here, but the asked node has enough to do.
+    /// The peer is too busy to serve the request. It may or may not have the object.
     Busy,
-    /// The next bytes of a growing object, at most [`PIECE_MAX`].
+    /// The next bytes of an object that is still being downloaded, at most [`PIECE_MAX`].
     Piece(Vec<u8>),
-    /// The span of a growing object is through. With its BLAKE3 and its length when it has been completed.
+    /// The whole span has been sent. Includes the object's BLAKE3 hash and length if its download has finished.
     Complete(Option<([u8; 32], u64)>),
-    /// The rest of a growing object will not come from here.
+    /// The peer cannot send the rest of the object that it was downloading.
     BrokenOff,
 }
 
-/// The kinds of answers.
+/// The frame kinds of `Answer`.
 mod kind {
     pub(super) const FINISHED: u8 = 2;
     pub(super) const GROWING: u8 = 3;
@@ -163,30 +171,32 @@ mod kind {
 }
 
 impl Get {
-    /// The frame of this request.
+    /// Encodes this request as a frame.
     pub fn encode(&self) -> Vec<u8> {
-        // Fails only for what has no bound: the spans have one.
+        // Encoding fails only for sequences of unknown length, and a request contains none.
         frame(GET, &postcard::to_allocvec(self).unwrap_or_default())
     }
 
-    /// The request in a frame. `None` for a kind unknown to this version.
+    /// Decodes the request in a frame. Returns `None` if this version does not know the frame's kind.
     ///
     /// # Errors
-    /// Bytes that are no frame, or a frame that is not what its kind promises.
+    ///
+    /// Fails if the bytes are not a valid frame, or if the body is too long or invalid.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, WireError> {
         let (kind, body, _) = split(bytes)?;
         if kind == GET { bounded(body, GET_MAX).map(Some) } else { Ok(None) }
     }
 
-    /// The greatest body of a request, in bytes: a reader takes no more.
+    /// The maximum body size of a request, in bytes.
     pub const BODY_MAX: usize = GET_MAX;
 }
 
 impl Answer {
-    /// The frame of this answer.
+    /// Encodes this response as a frame.
     ///
     /// # Errors
-    /// `TooLong`: upstream's head does not fit.
+    ///
+    /// Returns `WireError::TooLong` if upstream's headers or a piece exceed the size limit.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
         let (kind, body, bound) = match self {
             Self::Finished(finished) => (kind::FINISHED, postcard::to_allocvec(finished), HEAD_MAX),
@@ -202,10 +212,11 @@ impl Answer {
         if body.len() <= bound { Ok(frame(kind, &body)) } else { Err(WireError::TooLong) }
     }
 
-    /// The answer in a frame. `None` for a kind unknown to this version.
+    /// Decodes the response in a frame. Returns `None` if this version does not know the frame's kind.
     ///
     /// # Errors
-    /// Bytes that are no frame, or a frame that is not what its kind promises.
+    ///
+    /// Fails if the bytes are not a valid frame, or if the body is too long or invalid for its kind.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, WireError> {
         let (kind, body, _) = split(bytes)?;
         Ok(Some(match kind {
@@ -233,31 +244,32 @@ impl Answer {
     }
 }
 
-/// The head of a frame with a piece of so many bytes (at most [`PIECE_MAX`]), for a sender that has the bytes elsewhere.
+/// Returns the frame header for a piece of `length` bytes (at most [`PIECE_MAX`]), so that a sender can write the data
+/// without copying it.
 pub fn piece_head(length: usize) -> Vec<u8> {
     frame_head(kind::PIECE, length)
 }
 
-/// Is it the kind of a piece? Then the body of the frame is the bytes themselves.
+/// Returns whether `kind` is the frame kind of a piece. The body of such a frame is raw content.
 pub fn is_piece(kind: u8) -> bool {
     kind == kind::PIECE
 }
 
 impl Field {
-    /// `None` when it is too long to be told.
+    /// Creates a header. Returns `None` if the name or the value exceeds its length limit.
     pub fn new(name: &[u8], value: &[u8]) -> Option<Self> {
         let fits = name.len() <= FIELD_NAME_MAX && value.len() <= FIELD_VALUE_MAX;
         fits.then(|| Self { name: FewBytes::of(name), value: FewBytes::of(value) })
     }
 }
 
-/// How many groups an object of `size` bytes has.
+/// Returns the number of groups in an object of `size` bytes.
 pub const fn group_count(size: u64) -> u64 {
     size.div_ceil(GROUP)
 }
 
-/// The indices of the groups that cover the spans of an object of `size` bytes: ascending, apart from each other, each once.
-/// No spans mean all.
+/// Returns the indices of the groups that cover `spans` in an object of `size` bytes, as ascending, disjoint ranges. An
+/// empty `spans` selects the whole object.
 pub fn groups_of(spans: &[Span], size: u64) -> Vec<Range<u64>> {
     if spans.is_empty() {
         return (size > 0).then(|| 0..group_count(size)).into_iter().collect();
@@ -283,7 +295,7 @@ fn bounded<'a, T: Deserialize<'a>>(body: &'a [u8], bound: usize) -> Result<T, Wi
     if body.len() > bound {
         return Err(WireError::TooLong);
     }
-    // Remaining bytes are from a later version.
+    // Ignore trailing bytes, which are fields appended by a later version.
     postcard::take_from_bytes(body).map(|(fields, _)| fields).map_err(|_| WireError::BadBody)
 }
 

@@ -1,7 +1,8 @@
-//! An uplink that is to carry only so much is shared by the nodes that download from it: each that is held to a limit says when it
-//! begins and when it has ended, and takes its part of the limit, one for each that has begun.
+//! Divides the site's upstream bandwidth limit among the nodes that are downloading.
 //!
-//! Told to everybody at once, and by itself: a download that begins should not wait for its part until gossip has gone round.
+//! Each rate-limited node announces when it starts and stops downloading, and every active node takes an equal share of
+//! the limit. The announcement goes directly to all peers, so that a new download does not have to wait for gossip to
+//! get its share.
 
 use alloc::collections::BTreeSet;
 
@@ -9,16 +10,16 @@ use crate::identity::NodeId;
 use crate::message::Message;
 use crate::outbox::Outbox;
 
-/// The nodes that download from upstream.
+/// Tracks which nodes are downloading from upstream.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Uplink {
     is_used: bool,
-    /// Connected peers that do.
+    /// The connected peers that are downloading.
     others: BTreeSet<NodeId>,
 }
 
 impl Uplink {
-    /// This node downloads, or does no more; `peers` are to know.
+    /// Records whether this node is downloading, and notifies `peers` of a change.
     pub(crate) fn used(&mut self, is_used: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
         if is_used != self.is_used {
             self.is_used = is_used;
@@ -26,14 +27,14 @@ impl Uplink {
         }
     }
 
-    /// A peer has just been met: it takes this node for one that does not download.
+    /// Notifies a newly connected peer if this node is downloading. By default, the peer assumes that it is not.
     pub(crate) fn met(&self, peer: NodeId, out: &mut Outbox) {
         if self.is_used {
             out.send(peer, Message::UsesUplink(true));
         }
     }
 
-    /// A peer says whether it downloads.
+    /// Records whether a peer is downloading.
     pub(crate) fn heard(&mut self, from: NodeId, is_used: bool) {
         match is_used {
             true => drop(self.others.insert(from)),
@@ -41,12 +42,12 @@ impl Uplink {
         }
     }
 
-    /// There is no connection with a peer any more.
+    /// Stops counting a peer that has disconnected.
     pub(crate) fn parted(&mut self, peer: NodeId) {
         self.others.remove(&peer);
     }
 
-    /// How many nodes share the uplink, this one always among them.
+    /// Returns the number of nodes that share the uplink. This node is always counted.
     pub(crate) fn users(&self) -> usize {
         self.others.len() + 1
     }

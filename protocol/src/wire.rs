@@ -1,8 +1,8 @@
-//! Frames: how messages are told apart on a stream or in a datagram, and what is checked before a byte is believed.
+//! The framing of messages on streams and in datagrams, and bounded types for decoding untrusted input.
 //!
-//! A frame is a kind (one byte), a length (one to three bytes, seven bits each, low bits first) and a body. A kind that this
-//! version does not know is skipped by its length; bytes after the fields that this version knows are ignored. So versions can add
-//! both. The length is held against a bound before a reader sets memory aside.
+//! A frame consists of a kind (one byte), a length (one to three bytes of seven bits each, low bits first) and a body.
+//! Readers skip unknown kinds and ignore bytes after the fields that they know, so later versions can add both kinds
+//! and fields. The length is checked against a limit before any memory is allocated.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -12,42 +12,44 @@ use core::ops::Deref;
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 use serde::ser::{Serialize, SerializeSeq, Serializer};
 
-/// The greatest body of any frame, in bytes, of known kinds or not.
+/// The maximum body size of any frame, including unknown kinds, in bytes.
 pub const BODY_MAX: usize = 64 * 1024;
 
-/// The greatest frame that is sent as a datagram: fits QUIC's datagrams before path MTU discovery has raised them.
+/// The maximum size of a frame sent as a datagram. It fits in a QUIC datagram even before path MTU discovery.
 pub const DATAGRAM_MAX: usize = 1100;
 
-/// The greatest header of a frame: kind and length.
+/// The maximum size of a frame header (kind and length), in bytes.
 pub const HEADER_MAX: usize = 4;
 
-/// A fault in the bytes that a peer sent.
+/// An error in the bytes that a peer sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WireError {
-    /// The body is longer than its kind may be.
+    /// The body exceeds the size limit for its kind.
     TooLong,
-    /// The length is spelled in more bytes than it may be, or there are bytes missing.
+    /// The length field has too many bytes, or the frame is truncated.
     BadLength,
-    /// The body is not what its kind promises.
+    /// The body is not valid for its kind.
     BadBody,
 }
 
-/// The head of a frame.
+/// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Which message follows.
+    /// The kind of message in the body.
     pub kind: u8,
-    /// Bytes of the head itself.
+    /// The size of the header, in bytes.
     pub head: usize,
-    /// Bytes of the body after it, at most [`BODY_MAX`].
+    /// The size of the body in bytes, at most [`BODY_MAX`].
     pub body: usize,
 }
 
-/// Reads the head of a frame from the beginning of `bytes`, for a driver that reads a stream: `None` means that more bytes are
-/// needed, never more than [`HEADER_MAX`].
+/// Parses the frame header at the start of `bytes`, for a driver that reads a stream. Returns `None` if more bytes are
+/// needed; [`HEADER_MAX`] bytes are always enough.
 ///
 /// # Errors
-/// A length that is too great or badly spelled: nothing after it can be read, so the stream must be given up.
+///
+/// Fails if the length is too large or badly encoded. The next frame cannot be located, so the caller must close the
+/// stream.
 pub fn header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
     let Some((kind, rest)) = bytes.split_first() else {
         return Ok(None);
@@ -66,7 +68,7 @@ pub fn header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
     if rest.len() < HEADER_MAX - 1 { Ok(None) } else { Err(WireError::BadLength) }
 }
 
-/// The first frame in `bytes`, taken apart: kind, body, and what comes after it.
+/// Splits `bytes` into the kind of the first frame, its body, and the remaining bytes.
 pub(crate) fn split(bytes: &[u8]) -> Result<(u8, &[u8], &[u8]), WireError> {
     let header = header(bytes)?.ok_or(WireError::BadLength)?;
     let rest = &bytes[header.head..];
@@ -77,7 +79,7 @@ pub(crate) fn split(bytes: &[u8]) -> Result<(u8, &[u8], &[u8]), WireError> {
     Ok((header.kind, body, rest))
 }
 
-/// One frame. `body` must be within [`BODY_MAX`]: what we send is our own responsibility.
+/// Encodes a frame. The caller must keep `body` within [`BODY_MAX`].
 pub(crate) fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_MAX + body.len());
     bytes.extend_from_slice(&frame_head(kind, body.len()));
@@ -85,7 +87,7 @@ pub(crate) fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The head of a frame with a body of so many bytes.
+/// Encodes the header of a frame whose body has `length` bytes.
 pub(crate) fn frame_head(kind: u8, mut length: usize) -> Vec<u8> {
     debug_assert!(length <= BODY_MAX, "a message of kind {kind} outgrew its frame");
     let mut bytes = Vec::with_capacity(HEADER_MAX);
@@ -98,12 +100,12 @@ pub(crate) fn frame_head(kind: u8, mut length: usize) -> Vec<u8> {
     bytes
 }
 
-/// A list of at most `MAX` items, on the wire as in memory: a longer one is refused before memory is set aside for it.
+/// A list of at most `MAX` items. Decoding rejects a longer list before allocating memory for it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Few<T, const MAX: usize>(Vec<T>);
 
 impl<T, const MAX: usize> Few<T, MAX> {
-    /// The first `MAX` of the items.
+    /// Collects the first `MAX` items and drops the rest.
     pub fn of(items: impl IntoIterator<Item = T>) -> Self {
         Self(items.into_iter().take(MAX).collect())
     }
@@ -162,13 +164,13 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for FewVisitor<T, 
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-        // Without this a list of empty items could be as long as its four-byte length can say.
+        // With zero-sized items, a few bytes of input could declare a huge list.
         const { assert!(size_of::<T>() > 0) };
         let claimed = seq.size_hint().unwrap_or(0);
         if claimed > MAX {
             return Err(A::Error::invalid_length(claimed, &self));
         }
-        // The claim costs the peer nothing, so it is believed only so far.
+        // The declared length is untrusted, so preallocate only a little.
         let mut items = Vec::with_capacity(claimed.min(32));
         while let Some(item) = seq.next_element()? {
             if items.len() == MAX {
@@ -180,7 +182,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for FewVisitor<T, 
     }
 }
 
-/// A field that was appended to a message after its first version: its default where an older sender says nothing of it.
+/// A field that was appended to a message in a later version. It takes its default value if an older sender omits it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Later<T>(pub T);
 
@@ -192,30 +194,32 @@ impl<T: Serialize> Serialize for Later<T> {
 
 impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Later<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // The end of the message looks like any other fault here, so all are taken for it.
+        // The end of the message cannot be distinguished from other errors here, so treat any error as an omitted
+        // field.
         Ok(Self(T::deserialize(deserializer).unwrap_or_default()))
     }
 }
 
-/// An item of a list to which fields were appended after the first version; they are not among those that serde knows of.
+/// A list item that gained fields in a later version. Its serde implementation must skip those fields.
 pub trait Grown {
     /// The appended fields.
     type More: Default + Serialize;
 
-    /// The appended fields.
+    /// Returns the appended fields.
     fn more(&self) -> Self::More;
 
-    /// Puts the appended fields in.
+    /// Sets the appended fields.
     fn grow(&mut self, more: Self::More);
 }
 
-/// A list of at most `MAX` items that have [`Grown`]: first all of them as they once were, then what was appended to each. An older
-/// reader ignores the second list; where an older sender leaves it out, the fields keep their defaults.
+/// A list of at most `MAX` items that implement [`Grown`]. It is encoded as two lists: the original fields of all
+/// items, then their appended fields. An older reader ignores the second list. If an older sender omits it, the
+/// appended fields keep their defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrownFew<T, const MAX: usize>(Few<T, MAX>);
 
 impl<T, const MAX: usize> GrownFew<T, MAX> {
-    /// The first `MAX` of the items.
+    /// Collects the first `MAX` items and drops the rest.
     pub fn of(items: impl IntoIterator<Item = T>) -> Self {
         Self(Few::of(items))
     }
@@ -243,12 +247,12 @@ impl<'de, T: Grown<More: Deserialize<'de>> + Deserialize<'de>, const MAX: usize>
     }
 }
 
-/// Bytes, at most `MAX`, copied as a whole.
+/// A byte string of at most `MAX` bytes, which is encoded and decoded as one block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FewBytes<const MAX: usize>(Vec<u8>);
 
 impl<const MAX: usize> FewBytes<MAX> {
-    /// The first `MAX` of the bytes.
+    /// Copies the first `MAX` bytes and drops the rest.
     pub fn of(bytes: &[u8]) -> Self {
         Self(bytes[..bytes.len().min(MAX)].to_vec())
     }

@@ -1,4 +1,4 @@
-//! The home of a key, and those who ask it.
+//! Tests of download leases, from the side of the coordinator and of the requester.
 
 use super::*;
 
@@ -69,7 +69,7 @@ fn a_silent_home_is_passed_over_and_then_nobody_is_waited_for() {
     assert_eq!(out.messages(), [(second.unwrap(), Message::Claim(KEY, None))]);
     claims.advance(&scene(at(400)), &mut out);
     assert!(core::iter::from_fn(|| out.pop()).any(|output| output == Output::Granted { key: KEY, shared: false }));
-    // A late answer changes nothing any more.
+    // A response that arrives after the timeout is ignored.
     claims.verdict(&scene(at(401)), second.unwrap(), KEY, Verdict::Follow(node(7)), &mut out);
     assert_eq!(out.pop(), None);
 }
@@ -95,7 +95,7 @@ fn what_one_node_has_is_passed_on_by_those_who_read_it() {
     let scene = Scene { now: at(0), own: node(1), homes: &homes };
     let sources = [3, 4, 5].map(|asker| claims.judge(&scene, node(asker), KEY, None, holder));
     assert_eq!(sources, [2, 3, 4].map(|source| Verdict::Follow(node(source))));
-    // It turns out that the holder has it no more.
+    // The holder turns out not to have the object any more.
     assert_eq!(claims.judge(&scene, node(3), KEY, holder, holder), Verdict::Granted);
 }
 
@@ -111,7 +111,7 @@ fn who_knows_a_holder_reads_there_whatever_the_home_knows() {
     out.messages();
     claims.verdict(&scene(at(1)), first.unwrap(), KEY, Verdict::Granted, &mut out);
     assert_eq!((out.pop(), out.pop()), (follows.clone(), None));
-    // Nor does it need a home.
+    // The node also reads from the holder if there is no coordinator.
     let nobody = Scene { homes: &[], ..scene(at(2)) };
     claims.claim(&nobody, KEY, None, Some(node(7)), &mut out);
     assert_eq!((out.pop(), out.pop()), (follows, None));

@@ -1,16 +1,18 @@
-//! The order in which nodes read a download from each other. A chain while the site is small, a narrow tree when it is large: no node sends the same bytes to
-//! more than two others, so nobody has to wait for the line of the one that fetches.
+//! The tree along which nodes relay a download to each other.
+//!
+//! It is a chain in a small site and a narrow tree in a large one. No node sends the same bytes to more than two
+//! others, so the link of the node that downloads from upstream does not become a bottleneck.
 
 use alloc::collections::BTreeMap;
 
 use crate::identity::NodeId;
 
-/// Nodes that read from one.
+/// The maximum number of nodes that read from one node.
 pub(super) const FOLLOWERS_MAX: u8 = 2;
-/// Nodes between a reader and upstream. Each delays the first byte by a few milliseconds; with two followers each there is room for
-/// thousands.
+/// The maximum number of nodes between a reader and upstream. Each delays the first byte by a few milliseconds. With
+/// two followers per node, this depth allows thousands of nodes.
 const DEPTH_MAX: u8 = 12;
-/// Nodes with a place in the tree. Later ones read from the fetcher.
+/// The maximum number of nodes in the tree. Further nodes are given a source but are not recorded.
 const SEATS_MAX: usize = 1024;
 
 /// The nodes that take part in one download.
@@ -22,7 +24,7 @@ pub(super) struct Tree {
 
 #[derive(Clone, Copy, Debug)]
 struct Seat {
-    /// The node it reads from; itself for the fetcher.
+    /// The node that this node reads from. The fetcher is its own source.
     source: NodeId,
     depth: u8,
     followers: u8,
@@ -38,8 +40,8 @@ impl Tree {
         self.fetcher
     }
 
-    /// Gives `asker`, which is not the fetcher, a source: the node with the fewest followers, and of those the nearest to upstream.
-    /// Never one that itself reads from the asker.
+    /// Assigns a source to `asker`, which must not be the fetcher. Picks the node with the fewest followers, and among
+    /// those the one closest to upstream. Never picks a node that reads from `asker`.
     pub(super) fn seat(&mut self, asker: NodeId) -> NodeId {
         self.detach(asker);
         let mut best = None;
@@ -61,13 +63,13 @@ impl Tree {
         source
     }
 
-    /// A node is gone, or of no use to one that read from it. Its followers ask for another source themselves.
+    /// Removes a node that is gone or has failed as a source. Its followers request a new source themselves.
     pub(super) fn remove(&mut self, node: NodeId) {
         self.detach(node);
         self.seats.remove(&node);
     }
 
-    /// Does `node` read from `source`, at once or through others? Also if it is the same.
+    /// Returns whether `node` is `source` or reads from it, directly or indirectly.
     fn reads_from(&self, node: NodeId, source: NodeId) -> bool {
         let mut at = node;
         for _ in 0..=self.seats.len() {
@@ -82,7 +84,7 @@ impl Tree {
         true
     }
 
-    /// The source of `node` has a follower less.
+    /// Decrements the follower count of the node that `node` reads from.
     fn detach(&mut self, node: NodeId) {
         let source = self.seats.get(&node).map(|seat| seat.source).filter(|source| *source != node);
         if let Some(above) = source.and_then(|source| self.seats.get_mut(&source)) {

@@ -1,4 +1,4 @@
-//! Messages: each goes to the part that owns it.
+//! Decodes incoming messages and passes each to the component that handles it.
 
 use super::Cluster;
 use crate::claims::Scene;
@@ -6,9 +6,9 @@ use crate::identity::NodeId;
 use crate::message::{Forget, Message, What};
 use crate::output::Why;
 
-/// Frames in one packet or stretch of a stream; a driver hands them on one by one or as they came.
+/// The maximum number of frames in one `Input::Received`. A driver can pass frames singly or in batches.
 const FRAMES_MAX: usize = 64;
-/// A message costs one, and one more for each so many bytes.
+/// Each message costs one extra unit of the peer's budget per this many bytes.
 const BYTES_PER_COST: usize = 512;
 
 impl Cluster {
@@ -37,9 +37,9 @@ impl Cluster {
             if !affordable {
                 continue;
             }
-            // A kind that this version does not know is skipped.
+            // Skip kinds that this version does not know.
             let Some(message) = message else { continue };
-            // A datagram may overtake the first words on the stream: it is as good as lost.
+            // A datagram can overtake the `Hello` on the stream. Treat such a datagram as lost.
             if matches!(message, Message::Hello(_)) || self.peers.is_greeted(from) {
                 self.dispatch(from, message);
             }
@@ -101,13 +101,14 @@ impl Cluster {
     }
 }
 
-/// The work that a message causes here, in units of a small one.
+/// Returns the cost of handling a message, where a small message costs one unit.
 fn cost(message: Option<&Message>, bytes: usize) -> u32 {
     let work = match message {
         Some(Message::PageAsk(..)) => 64,
         Some(Message::Pull(..)) => 8,
         Some(Message::AuditAsk(..)) => 4,
-        // All that is stored is looked at, or one thing on the disk. As many as are told to one just met are affordable at once.
+        // A purge by prefix scans the whole cache, while a purge by key touches one object. The budget covers all the
+        // purges that a peer sends when it connects.
         Some(Message::Forget(Forget { what: What::Below(_), .. })) => 1000,
         Some(Message::Forget(_)) => 8,
         _ => 1,

@@ -9,178 +9,180 @@ use crate::health::Outcome;
 use crate::identity::{Key, NodeId, Version};
 use crate::message::{Cause, What};
 
-/// Which connection: numbered by the driver, never twice the same.
+/// Identifies a connection. The driver assigns the numbers and must never reuse one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionId(pub u64);
 
-/// Something that has happened or is wanted.
+/// An event or a request from the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Input {
-    /// Nothing but that time has passed: for when [`super::Cluster::poll_deadline`] is reached.
+    /// Only time has passed. Send this when [`super::Cluster::poll_deadline`] is reached.
     Tick,
 
-    /// Somebody may be reached at `address`: from mDNS or a file of addresses that were good once. A hint, trusted no further.
+    /// A node may be reachable at `address`, according to mDNS or the file of remembered addresses. This is an
+    /// untrusted hint.
     Discovered {
         /// The address to dial.
         address: SocketAddr,
-        /// The node that is said to live there, which saves a needless second dial.
+        /// The node that is reported to be at the address. Knowing it avoids a redundant dial.
         peer: Option<NodeId>,
     },
-    /// This node can be reached at these addresses now, best first; the first four are told. Link-local ones mean nothing elsewhere.
+    /// This node's current addresses, best first. Only the first four are sent, and peers ignore link-local addresses.
     Addresses(Vec<SocketAddr>),
-    /// A connection is up and the peer's certificate has said who it is. Messages go on the latest connection with a peer that has
-    /// not been asked to be closed.
+    /// A connection is established, and the peer's certificate has identified it. The driver must send messages on the
+    /// newest connection to the peer that the state machine has not asked it to close.
     Connected {
-        /// With whom. With this node itself, too, or with one that has a copy of its key: frames to and from this node's own id go
-        /// over such a connection as over any other, and tell which of the two it is.
+        /// The peer. This can be this node's own ID, if the node dialled itself or another node has a copy of its
+        /// private key. Deliver frames on such a connection as usual; they reveal which case applies.
         peer: NodeId,
-        /// The driver's number.
+        /// The ID that the driver assigned to the connection.
         connection: ConnectionId,
-        /// An address at which the peer can be dialled, if the connection shows one.
+        /// An address at which the peer can be dialled, if the connection reveals one.
         address: Option<SocketAddr>,
-        /// Whether this node dialled, and so answers an [`crate::Output::Dial`] for `address`.
+        /// Whether this node dialled the connection, in response to an [`crate::Output::Dial`] for `address`.
         dialled: bool,
     },
-    /// Answers [`crate::Output::Dial`]: nobody there, or nobody of this site.
+    /// Response to [`crate::Output::Dial`]: no node of this site responded at the address.
     DialFailed(SocketAddr),
-    /// A connection has ended, whoever ended it. Not needed after [`crate::Output::Disconnect`].
+    /// A connection was closed by either side. This need not be reported after [`crate::Output::Disconnect`].
     Disconnected {
-        /// With whom.
+        /// The peer at the other end.
         peer: NodeId,
-        /// Which.
+        /// The closed connection.
         connection: ConnectionId,
     },
-    /// A whole frame from the control stream, or a datagram.
+    /// A complete frame from the control stream, or a datagram.
     Received {
-        /// From whom.
+        /// The sender.
         from: NodeId,
-        /// The bytes as they came.
+        /// The bytes as received.
         bytes: Vec<u8>,
     },
-    /// A peer's control stream can't be read on: [`crate::message::Message::header`] refused what it sent.
+    /// A peer's control stream is unusable, because [`crate::message::Message::header`] rejected a frame header.
     Garbled(NodeId),
 
-    /// The store has this key, since just now or since before the start. Told of each once.
+    /// The cache contains this key, either newly or from before the node started. Report each key once.
     Stored(Key),
-    /// The store no longer has it.
+    /// The cache no longer contains this key.
     Removed(Key),
-    /// How busy this node is (0 idle, 255 overloaded), how much of its store is free or easily freed (0 none, 255 all), and the bytes
-    /// of the objects in it.
+    /// This node's current load and cache usage.
     Load {
-        /// Busy.
+        /// The load, from 0 (idle) to 255 (overloaded).
         load: u8,
-        /// Free.
+        /// The share of the cache that is free or easily freed, from 0 (none) to 255 (all).
         room: u8,
-        /// Stored.
+        /// The total size of the cached objects, in bytes.
         bytes: u64,
     },
-    /// Whether this node downloads from upstream now, if it is held to a limit that is one for the whole site.
+    /// Whether this node is downloading from upstream. Report this only if a site-wide bandwidth limit applies.
     UsesUplink(bool),
-    /// An upstream has told this node to leave it alone for so long. It means all nodes: they have one address there.
+    /// An upstream has rate-limited this node. The backoff applies to all nodes, because they share one public address.
     LeaveAlone {
-        /// By a name that all nodes give it.
+        /// The key that all nodes use for this upstream.
         upstream: Key,
-        /// From now on.
+        /// The length of the backoff, starting now.
         time: Duration,
     },
-    /// A client asked for this: counted for popularity, nothing else.
+    /// A client requested this key. This affects only the popularity counters.
     Requested(Key),
-    /// The same, so many times since it was last told.
+    /// Like `Requested`, for several requests at once.
     RequestedOften {
         /// The requested key.
         key: Key,
-        /// How often.
+        /// The number of requests since the last report.
         times: u32,
     },
-    /// Clients have asked for a package of this name (with its architecture, say).
+    /// Clients requested a package with this name, which can include an architecture.
     RequestedName {
-        /// The first 64 bytes count.
+        /// The package name. Only the first 64 bytes are used.
         name: String,
-        /// How often, in units of [`crate::REQUEST`].
+        /// The number of requests, in units of [`crate::REQUEST`].
         amount: u32,
     },
 
-    /// A key is needed from upstream, because no source of [`super::Cluster::plan`] has it or `broken`, the last one followed,
-    /// failed. Answered by [`crate::Output::Granted`] or [`crate::Output::Follow`], within 400 ms; in the first second
-    /// of a node's life, while it has not met the others it knows of, within 1.4 s.
+    /// Requests a download lease, because no source in [`super::Cluster::plan`] has the key or the last source failed.
+    /// The response is [`crate::Output::Granted`] or [`crate::Output::Follow`]. It comes within 400 ms, or within 1.4 s
+    /// if the node has just started and is still connecting to known peers.
     ///
-    /// A new version of what is held already is claimed under a key of its own, say of the URL and the validator.
+    /// To download a new version of a cached object, use a separate key, such as a hash of the URL and the validator.
     Claim {
-        /// The needed key.
+        /// The key of the object.
         key: Key,
-        /// The node from which reading it has failed.
+        /// The source that failed, if any.
         broken: Option<NodeId>,
     },
-    /// A granted download has got on. Told at least every 20 s, else others stop waiting for it.
+    /// A leased download has made progress. Report this at least every 20 s, or other nodes stop waiting for the
+    /// download.
     Progress(Key),
-    /// A granted download is over.
+    /// A leased download has ended.
     Ended {
         /// The downloaded key.
         key: Key,
-        /// Whether the store has it now.
+        /// Whether the object is now in the cache.
         stored: bool,
     },
-    /// Is what is stored under `key` still current, judging by an answer of upstream's that is at most `age` old? Answered by
-    /// [`crate::Output::Fresh`] or [`crate::Output::AskUpstream`], within 5.1 s.
+    /// Asks whether any node has revalidated `key` within `age`. The response is [`crate::Output::Fresh`] or
+    /// [`crate::Output::AskUpstream`], and comes within 5.1 s.
     Confirm {
-        /// The key to confirm.
+        /// The key to check.
         key: Key,
-        /// How old an answer may be.
+        /// The maximum acceptable age of a revalidation.
         age: Duration,
     },
-    /// Upstream has been asked, at the bidding of [`crate::Output::AskUpstream`] or not.
+    /// This node has revalidated a key with upstream, whether or not [`crate::Output::AskUpstream`] requested it.
     Confirmed {
-        /// The key that upstream was asked about.
+        /// The revalidated key.
         key: Key,
-        /// Upstream's current version; `None`: no answer.
+        /// Upstream's current version, or `None` if upstream did not respond.
         version: Option<Version>,
-        /// How long ago it was asked.
+        /// The time since the request was sent upstream.
         ago: Duration,
     },
 
-    /// All others are to forget something, those that are away when they are back; this node has done so. What upstream confirms
-    /// from now on stays.
+    /// Sends a purge that this node has already applied to all other nodes. Nodes that are down receive it when they
+    /// return. Objects that are revalidated after this point are kept.
     Forget {
-        /// A number that no other order of any node has: a random one.
+        /// A random ID, which must be unique among the purges of all nodes.
         id: u64,
-        /// The keys or URLs to forget.
+        /// The keys or URLs to purge.
         what: What,
-        /// Why.
+        /// The reason for the purge.
         cause: Cause,
-        /// Whether [`crate::Output::Forgotten`] is waited for, which comes within 5 s.
+        /// Whether to report the result as [`crate::Output::Forgotten`], which comes within 5 s.
         answer: bool,
     },
-    /// Answers [`crate::Output::Forget`].
+    /// Response to [`crate::Output::Forget`]: this node has applied the purge.
     Forgot {
-        /// Which order.
+        /// The ID of the purge.
         id: u64,
-        /// How many objects went.
+        /// The number of removed objects.
         objects: u64,
     },
 
-    /// A peer is being asked for an object.
+    /// This node has sent an object request to a peer.
     Asked(NodeId),
-    /// The result of a request to a peer: one for each [`Input::Asked`].
+    /// An object request to a peer has ended. Report this once for each [`Input::Asked`].
     Answered {
-        /// The node that was asked.
+        /// The peer that received the request.
         peer: NodeId,
-        /// Its answer, or the failure.
+        /// The result of the request.
         outcome: Outcome,
     },
-    /// Answers [`crate::Output::Copy`].
+    /// Response to [`crate::Output::Copy`]: the copy has ended.
     Copied {
         /// The copied key.
         key: Key,
-        /// Whether the store has it now.
+        /// Whether the object is now in the cache.
         done: bool,
     },
 
-    /// Whether this node is about to leave: it gets no more work but still serves.
+    /// Starts or cancels a drain. A draining node gets no new work but continues to serve requests.
     Drain(bool),
-    /// While draining: who takes this key? Answered by [`crate::Output::HandedOver`] once somebody has it, or nobody will. At most
-    /// 64 at once.
+    /// Offers a key to other nodes during a drain. [`crate::Output::HandedOver`] follows once another node has the
+    /// object or none will take it. At most 64 offers can be open at once.
     Offer(Key),
-    /// This node goes now. Says so to all; the driver sends what is polled and then closes everything.
+    /// This node is shutting down and notifies all peers. The driver sends the remaining outputs and then closes all
+    /// connections.
     Leave,
 }

@@ -1,4 +1,4 @@
-//! Connections, first words, and who is a member.
+//! Handles connections, `Hello` messages and membership changes.
 
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
@@ -14,18 +14,19 @@ use crate::output::{Output, Why};
 use crate::popularity::{Counter, REQUEST};
 use crate::wire::{Few, FewBytes, GrownFew, Later};
 
-/// Between two of this node's comparisons of member lists with somebody.
+/// The interval at which this node compares member lists with a random peer, in seconds.
 const COMPARE_EVERY: u64 = 10;
-/// Bytes of member lists sent at once and each second: at a cold start everybody's list differs from everybody's.
+/// The burst limit for sending member lists, in bytes. A limit is needed because at a cold start all lists differ.
 pub(super) const LISTS_MAX: usize = 256 << 10;
 const LISTS_PER_SECOND: usize = 64 << 10;
-/// About what one member takes in a list.
+/// The approximate encoded size of one member in a list, in bytes.
 const MEMBER_BYTES: usize = 80;
-/// The inventory of a departed node is kept for so long, should it come back.
+/// How long the inventory of a departed node is kept in case the node returns.
 const REMEMBERED: Duration = Duration::from_secs(600);
-/// One that said goodbye is not dialled before.
+/// How long to wait before dialling a node that announced its shutdown.
 const GONE: Duration = Duration::from_secs(5);
-/// Greater lives of its own that a node hears of within about a minute, before it believes that another has its key.
+/// If peers report higher incarnations of this node about three times within a minute, the node concludes that its
+/// private key was copied.
 const USURPED_MAX: u32 = 3 * REQUEST;
 
 impl Cluster {
@@ -69,7 +70,7 @@ impl Cluster {
         }
     }
 
-    /// A connection is no more, and nothing was put in its place.
+    /// Cleans up after a connection that closed and was not replaced.
     pub(super) fn parted(&mut self, peer: NodeId) {
         let now = self.now;
         self.dial_soon();
@@ -83,7 +84,7 @@ impl Cluster {
         self.uplink.parted(peer);
         self.refresh_home(peer);
         if !self.is_live(peer) && !self.departed.contains_key(&peer) {
-            // It came and went without ever being a member: nothing is kept of such.
+            // The peer never became a member, so keep no state for it.
             self.forget(peer);
         }
     }
@@ -95,7 +96,7 @@ impl Cluster {
         }
     }
 
-    /// A peer did what no sound node does.
+    /// Reports a protocol violation by `peer`, and temporarily bans the peer after repeated violations.
     pub(super) fn offended(&mut self, peer: NodeId, why: Why) {
         self.out.misbehaved(peer, why);
         if self.peers.offended(self.now, peer) {
@@ -157,8 +158,8 @@ impl Cluster {
         }
     }
 
-    /// Somebody has heard of a greater life of this node than the present: the wall clock had gone back before the start, or another
-    /// node has the same key.
+    /// Handles a report of a higher incarnation of this node than the current one. Either the wall clock went back
+    /// before the node started, or another node has the same private key.
     pub(super) fn usurped(&mut self, incarnation: Incarnation) {
         self.usurped.add(self.now, REQUEST);
         if self.usurped.amount(self.now) >= USURPED_MAX {
@@ -167,14 +168,14 @@ impl Cluster {
             return;
         }
         let contact = Contact { incarnation: incarnation.next(), ..*self.membership.own() };
-        // News about the inventory from earlier lives must not pass for newer than the present one.
+        // Start a new epoch, so that inventory updates from earlier incarnations do not appear newer than current ones.
         self.inventory.live_again(contact.incarnation);
         self.head.epoch = contact.incarnation;
         let events = self.membership.live_again(self.now, contact);
         self.digest(events);
     }
 
-    /// This node can be reached elsewhere from now on.
+    /// Advertises this node's new addresses.
     pub(super) fn moved(&mut self, mut addresses: Vec<SocketAddr>) {
         addresses.truncate(ADDRESSES_MAX);
         if addresses == self.config.addresses {
@@ -198,7 +199,7 @@ impl Cluster {
         }
     }
 
-    /// Somebody's list, or some of it.
+    /// Merges a complete or partial member list from a peer.
     pub(super) fn listed(&mut self, from: NodeId, members: &[Member]) {
         self.introduced |= members.iter().any(|member| member.node == from);
         let mut beliefs = Vec::with_capacity(members.len());
@@ -224,7 +225,7 @@ impl Cluster {
         self.digest(events);
         members.iter().filter_map(|member| member.head).for_each(|head| self.heard(from, head));
         for member in members {
-            // A node's own word about itself counts for more, and nothing is kept about strangers.
+            // A node's own `Hello` takes precedence over second-hand profiles, and non-members get no profile.
             if self.is_live(member.node) && !self.peers.is_greeted(member.node) {
                 self.profiles.insert(member.node, Profile::received(&member.name, member.client_port));
             }
@@ -233,7 +234,7 @@ impl Cluster {
 
     fn send_list(&mut self, to: NodeId) {
         let bytes = (self.membership.known() + 1) * MEMBER_BYTES;
-        // A list too long for what is left goes if nothing else went.
+        // A list that exceeds the burst limit is sent once the budget is full.
         if self.lists < bytes.min(LISTS_MAX) {
             return;
         }
@@ -277,7 +278,7 @@ impl Cluster {
         }
     }
 
-    /// Does what membership wants done.
+    /// Acts on the events from the membership state machine.
     pub(super) fn digest(&mut self, events: Vec<Event>) {
         for event in events {
             match event {
@@ -317,7 +318,8 @@ impl Cluster {
             return;
         }
         self.departed.insert(node, self.now);
-        // While there is a connection it may only have slept, or the net between been cut: it is to hear that it is believed dead.
+        // If the node is still connected, it may only have been suspended or partitioned. Announce to it, so that it
+        // learns that it was declared dead.
         let contact = self.membership.beliefs().map(|belief| belief.contact).find(|contact| contact.node == node);
         if let Some(contact) = contact.filter(|_| self.peers.is_greeted(node)) {
             self.membership.met(self.now, contact);
@@ -330,7 +332,7 @@ impl Cluster {
         if !found_out {
             return;
         }
-        // Gossip reaches nearly everybody; this reaches everybody, and at once.
+        // Notify all peers directly, because gossip is slower and can miss some of them.
         let Some(belief) = self.membership.beliefs().find(|belief| belief.contact.node == node) else {
             return;
         };
@@ -341,7 +343,7 @@ impl Cluster {
         }
     }
 
-    /// A peer says that it goes.
+    /// Handles a peer's announcement that it is leaving.
     pub(super) fn bye(&mut self, from: NodeId, incarnation: Incarnation) {
         if let Some(contact) =
             self.membership.live().get(&from).copied().filter(|known| known.incarnation == incarnation)
@@ -372,7 +374,7 @@ impl Cluster {
         self.membership.live().contains_key(&node)
     }
 
-    /// Says anew whether a node may be a home, and looks what to ask of it.
+    /// Updates whether `node` can be a coordinator, and schedules a check of its inventory.
     pub(super) fn refresh_home(&mut self, node: NodeId) {
         self.mirrors.reachable(node);
         self.ask_soon();
@@ -392,12 +394,12 @@ impl Cluster {
         self.claims.homes_changed(self.now);
     }
 
-    /// There is news of somebody to connect to.
+    /// Schedules a check for due dials.
     pub(super) fn dial_soon(&mut self) {
         self.dial_at = self.dial_at.min(self.now.max(self.dialled_at + GATHER));
     }
 
-    /// Connects to whom it is time to connect to.
+    /// Dials the addresses that are due.
     pub(super) fn dial(&mut self) {
         let now = self.now;
         let connected = |peer| self.peers.is_connected(peer) || self.peers.aside_until(now, peer).is_some();
@@ -409,7 +411,7 @@ impl Cluster {
         self.dial_at = next.max(now + RETHINK);
     }
 
-    /// The second's share of housekeeping that concerns members.
+    /// Runs the membership housekeeping, once per second.
     pub(super) fn tidy_members(&mut self) {
         let now = self.now;
         for peer in self.peers.silent(now) {
@@ -448,7 +450,8 @@ impl Cluster {
     }
 }
 
-/// Whether an address means anything to others than the one who knows it.
+/// Returns whether other hosts can use `address`. Unspecified and IPv6 link-local addresses are meaningful only
+/// locally.
 const fn is_of_use(address: SocketAddr) -> bool {
     match address.ip() {
         IpAddr::V4(ip) => !ip.is_unspecified(),

@@ -1,4 +1,4 @@
-//! Inventories of this node and the others: heads, and the mirrors that follow them.
+//! Publishes this node's status summary (`Head`), and keeps the copies of the peers' inventories up to date.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -9,22 +9,22 @@ use crate::message::{Demand, Head, Message, NAME_MAX, NameDemand, TOPS_MAX, Tops
 use crate::output::Output;
 use crate::wire::{Few, FewBytes, GrownFew};
 
-/// Between two heads of this node.
+/// The minimum interval between two published `Head` updates of this node.
 const HEAD_EVERY: Duration = Duration::from_millis(200);
-/// Gossip may have lost this node's head: each peer is told it directly once in so many seconds while it is new, that is twice.
+/// Gossip can lose a `Head`, so a new one is also sent directly to each peer, twice, at this interval in seconds.
 const DIRECT_EVERY: usize = 30;
 const NEW: Duration = Duration::from_secs(2 * DIRECT_EVERY as u64);
-/// Later once in so many seconds, should even that have been lost.
+/// The interval in seconds at which an older `Head` is repeated, in case the direct messages were lost too.
 const AGAIN_EVERY: usize = 600;
-/// Each peer is told what this node is asked for most once in so many seconds.
+/// The interval in seconds at which each peer receives this node's most requested packages.
 const TOPS_EVERY: usize = 60;
-/// Load and room are told when they have changed by so much.
+/// The smallest change in load or free space that triggers a new `Head`.
 const LOAD_STEP: u8 = 16;
-/// The bytes stored are told by themselves when they have changed by such a part.
+/// A change in the cache size triggers a new `Head` if it exceeds the previous size divided by this.
 const BYTES_STEP: u64 = 64;
 
 impl Cluster {
-    /// The store has a key, or no longer.
+    /// Records that `key` was added to or removed from the cache.
     pub(super) fn holding(&mut self, key: Key, added: bool) {
         if self.inventory.change(key.short(), added) {
             self.news();
@@ -35,7 +35,7 @@ impl Cluster {
         let moved = |before: u8, now: u8| before.abs_diff(now) >= LOAD_STEP;
         // An idle node is a little busy now and then, with nothing but such news: that is none. Whether there is any room at all is.
         let filled = (self.head.room == 0) != (room == 0);
-        // Figures that only people read may be a little old.
+        // The cache size is only displayed to users, so it can lag a little.
         let grown = self.head.bytes.abs_diff(bytes) > self.head.bytes / BYTES_STEP;
         if moved(self.head.load, load) || moved(self.head.room, room) || filled || grown {
             (self.head.load, self.head.room, self.head.bytes) = (load, room, bytes);
@@ -43,12 +43,12 @@ impl Cluster {
         }
     }
 
-    /// There is something to tell of this node, soon.
+    /// Schedules the publication of a new `Head`.
     pub(super) fn news(&mut self) {
         self.head_at = self.head_at.or(Some(self.now));
     }
 
-    /// Passes on what is news, when it is time.
+    /// Publishes this node's `Head` and runs a gossip round, if either is due.
     pub(super) fn spread_news(&mut self) {
         let now = self.now;
         if self.head_at.is_some_and(|at| at <= now) {
@@ -65,7 +65,7 @@ impl Cluster {
         }
     }
 
-    /// Tells every peer at once what is new of this node, for what can't wait.
+    /// Sends an updated `Head` to every peer immediately, for changes that cannot wait for gossip.
     pub(super) fn announce_head(&mut self) {
         self.renew_head();
         for peer in self.peers.greeted().collect::<Vec<_>>() {
@@ -73,7 +73,7 @@ impl Cluster {
         }
     }
 
-    /// Brings this node's own head up to date.
+    /// Updates this node's `Head` and queues it for gossip.
     fn renew_head(&mut self) {
         self.head_at = None;
         self.head_sent_at = self.now;
@@ -83,12 +83,12 @@ impl Cluster {
         self.heads.learn(self.now, self.head, self.membership.live().len());
     }
 
-    /// To one who has just been met, or to all: nobody else will tell it so soon.
+    /// Sends this node's `Head` directly and reliably to `peer`, which is faster than gossip.
     pub(super) fn introduce_own_head(&mut self, peer: NodeId) {
         self.out.send_on_stream(peer, Message::Heads(GrownFew::of([self.head])));
     }
 
-    /// Somebody has a head of somebody.
+    /// Handles a `Head` received from a peer. It can describe any node.
     pub(super) fn heard(&mut self, from: NodeId, head: Head) {
         let now = self.now;
         if head.node == from {
@@ -98,7 +98,8 @@ impl Cluster {
             self.heard_of_myself(head);
             return;
         }
-        // Of strangers nothing is kept, nor of lives that nobody has lived: there would be no end to it.
+        // To bound memory use, ignore second-hand reports about non-members, and epochs beyond a member's known
+        // incarnation.
         let life = self.membership.live().get(&head.node).map(|contact| contact.incarnation);
         let sensible = life.map_or(head.node == from, |life| head.epoch <= life);
         if !sensible || !self.heads.learn(now, head, self.membership.live().len()) {
@@ -112,13 +113,14 @@ impl Cluster {
         }
     }
 
-    /// A greater head of this node than it has told of: from a life before, or made up. What is true must be greater still.
+    /// Handles a `Head` that describes this node. If it appears newer than the real one, because it is from an earlier
+    /// run or is forged, the node publishes a still newer one.
     fn heard_of_myself(&mut self, head: Head) {
         if head.epoch > self.head.epoch {
             if head.epoch > self.membership.own().incarnation {
                 return;
             }
-            // Impossible for heads of a sound site: the epoch is never behind the lives that were told of.
+            // This does not happen in a healthy site, where no `Head` has a later epoch than the node's current one.
             self.inventory.live_again(self.membership.own().incarnation);
             self.head.epoch = self.membership.own().incarnation;
         } else if head.epoch < self.head.epoch || head.beat <= self.head.beat {
@@ -128,7 +130,7 @@ impl Cluster {
         self.news();
     }
 
-    /// An answer to one of the questions about an inventory.
+    /// Handles the response to an inventory request.
     pub(super) fn copied_inventory(&mut self, from: NodeId, message: Message) {
         let now = self.now;
         match message {
@@ -145,12 +147,12 @@ impl Cluster {
         self.ask_soon();
     }
 
-    /// There is news of what somebody holds.
+    /// Schedules a check for due inventory requests.
     pub(super) fn ask_soon(&mut self) {
         self.ask_at = self.ask_at.min(self.now.max(self.asked_at + GATHER));
     }
 
-    /// Asks peers what they hold.
+    /// Sends the inventory requests that are due.
     pub(super) fn ask(&mut self) {
         let now = self.now;
         let (peers, members) = (&self.peers, self.membership.live());
@@ -161,7 +163,8 @@ impl Cluster {
         self.ask_at = next.max(now + RETHINK);
     }
 
-    /// Tells some peers, in turn, what gossip may have lost.
+    /// Sends this node's `Head` and its most requested packages to a rotating subset of the peers, in case gossip lost
+    /// an update.
     pub(super) fn repeat_in_turn(&mut self) {
         let greeted: Vec<NodeId> = self.peers.greeted().collect();
         let new = self.now.since(self.head_sent_at) <= NEW;
@@ -192,7 +195,7 @@ impl Cluster {
     }
 }
 
-/// Those whose turn it is, when everybody's comes once in `every` seconds.
+/// Returns the peers to contact on this tick, such that each peer is chosen once in `every` ticks.
 fn in_turn(peers: &[NodeId], tick: u64, every: usize) -> Vec<NodeId> {
     let place = (tick % every as u64) as usize;
     peers[peers.len() * place / every..peers.len() * (place + 1) / every].to_vec()

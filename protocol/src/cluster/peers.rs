@@ -1,7 +1,7 @@
-//! With whom this node is connected, and who of them misbehaves.
+//! Tracks this node's connections and the misbehaviour of its peers.
 //!
-//! One connection with each peer. Of two that were made at the same time both sides keep the one that the lower id dialled; of two
-//! made at different times the later, since the other side would not have made it had the earlier still been good.
+//! There is one connection per peer. If both sides dial at the same time, both keep the connection dialled by the lower
+//! ID. Otherwise the newer connection wins, because the peer would not have dialled if the older one still worked.
 
 use alloc::collections::BTreeMap;
 use core::net::SocketAddr;
@@ -13,46 +13,46 @@ use crate::output::Why;
 use crate::popularity::{Counter, REQUEST};
 use crate::time::Instant;
 
-/// Connections at once.
+/// The maximum number of concurrent connections.
 const CONNECTED_MAX: usize = 4096;
-/// Peers whose misconduct is remembered.
+/// The maximum number of peers whose offences are remembered.
 const OFFENDERS_MAX: usize = 4096;
-/// Two connections made within this of each other were dialled by both sides at the same time.
+/// Two connections in opposite directions count as simultaneous if they are established within this time.
 const SAME_TIME: Duration = Duration::from_secs(3);
-/// A connection without a hello by then is of no use.
+/// A connection is closed if no `Hello` arrives within this time.
 const HELLO_PATIENCE: Duration = Duration::from_secs(5);
-/// The fourth offence within some ten seconds, or the sixth within a minute, and a peer is put aside.
+/// The threshold for banning a peer: about four offences within ten seconds, or six within a minute.
 const OFFENCES_MAX: u32 = 7 * REQUEST / 2;
-/// For so long.
+/// The length of a ban.
 const ASIDE: Duration = Duration::from_secs(60);
-/// One that speaks another version is not dialled again for so long: it may have been upgraded then.
+/// The delay before redialling a peer with an incompatible protocol version, which may have been upgraded by then.
 const OTHER_VERSION: Duration = Duration::from_secs(30);
-/// Budget for the work that a peer may cause here, in units of about a small message: so many at once, so many a second.
+/// The burst limit for the work that a peer can cause on this node. A small message costs about one unit.
 const BUDGET: u32 = 20_000;
 const BUDGET_PER_SECOND: u64 = 5_000;
 const COMPLAIN_EVERY: Duration = Duration::from_secs(1);
 
-/// All connections, and the memory of misconduct that outlives them.
+/// All connections, and the offence records, which outlive connections.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     peers: BTreeMap<NodeId, Peer>,
     offenders: BTreeMap<NodeId, Offender>,
 }
 
-/// One connection.
+/// The connection to one peer.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) connection: ConnectionId,
     pub(super) since: Instant,
     dialler: NodeId,
     pub(super) address: Option<SocketAddr>,
-    /// The life in which the peer is, once it has said hello.
+    /// The peer's incarnation, once its `Hello` has arrived.
     pub(super) greeted: Option<Incarnation>,
-    /// Whether it has told its head on this connection: what others say of it may be older.
+    /// Whether the peer has sent its own `Head` on this connection. A `Head` relayed by another node may be outdated.
     has_sent_head: bool,
     budget: u32,
     budget_at: Instant,
-    /// A flood is complained of once a second.
+    /// The earliest time for the next flood report. A flood is reported at most once per second.
     complain_at: Instant,
 }
 
@@ -61,21 +61,21 @@ struct Offender {
     offences: Counter,
     total: u64,
     aside_until: Instant,
-    /// Whether it may come by itself meanwhile.
+    /// Whether incoming connections from the peer are accepted before `aside_until`.
     may_come: bool,
 }
 
 /// The decision about a new connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Use it. With the one to close, if there was one.
+    /// Use the new connection, and close the given previous one, if any.
     Take(Option<ConnectionId>),
-    /// Close it.
+    /// Close the new connection.
     Refuse(Why),
 }
 
 impl Peers {
-    /// A connection is up.
+    /// Decides whether to keep a new connection, and registers it if so.
     pub(super) fn connected(
         &mut self,
         now: Instant,
@@ -110,12 +110,12 @@ impl Peers {
             return Verdict::Refuse(Why::Spare);
         }
         let spare = old.connection;
-        // A new connection is no new budget.
+        // Carry the budget over, so that a peer cannot refill it by reconnecting.
         *old = Peer { budget: old.budget, budget_at: old.budget_at, complain_at: old.complain_at, ..new };
         Verdict::Take(Some(spare))
     }
 
-    /// A connection has ended. False when it was not the one in use.
+    /// Removes a closed connection. Returns false if it was not the peer's current connection.
     pub(super) fn disconnected(&mut self, peer: NodeId, connection: ConnectionId) -> bool {
         let used = self.peers.get(&peer).is_some_and(|known| known.connection == connection);
         if used {
@@ -136,35 +136,35 @@ impl Peers {
         self.peers.contains_key(&peer)
     }
 
-    /// Connected, and it has said hello.
+    /// Returns whether `peer` is connected and has sent its `Hello`.
     pub(super) fn is_greeted(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.greeted.is_some())
     }
 
-    /// All who have said hello, in the order of their ids.
+    /// Returns the peers that have sent their `Hello`, ordered by ID.
     pub(super) fn greeted(&self) -> impl Iterator<Item = NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.greeted.is_some()).map(|(id, _)| *id)
     }
 
-    /// The peer has said hello, in this life. True when it had not before.
+    /// Records the incarnation from a peer's `Hello`. Returns true for the first `Hello` on the connection.
     pub(super) fn greet(&mut self, peer: NodeId, incarnation: Incarnation) -> bool {
         self.peers.get_mut(&peer).is_some_and(|peer| peer.greeted.replace(incarnation).is_none())
     }
 
-    /// The peer has told its own head.
+    /// Records that `peer` has sent its own `Head`.
     pub(super) fn sent_head(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.has_sent_head = true;
         }
     }
 
-    /// Whether the peer has told its own head on this connection.
+    /// Returns whether `peer` has sent its own `Head` on the current connection.
     pub(super) fn has_sent_head(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.has_sent_head)
     }
 
-    /// Takes `cost` off what a peer may make this node do. False when there is not so much left: its message is dropped then.
-    /// With whether that is worth a complaint.
+    /// Charges `cost` to the peer's budget. Returns whether the budget was sufficient, and whether a flood should be
+    /// reported. The caller drops the message if the budget was not sufficient.
     pub(super) fn afford(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
         let Some(peer) = self.peers.get_mut(&peer) else {
             return (false, false);
@@ -185,7 +185,7 @@ impl Peers {
         (false, complain)
     }
 
-    /// Counts an offence. True when it was one too many: the peer is then put aside.
+    /// Counts an offence. Returns true if the peer is now banned.
     pub(super) fn offended(&mut self, now: Instant, peer: NodeId) -> bool {
         let Some(offender) = self.offender(now, peer) else {
             return false;
@@ -201,7 +201,7 @@ impl Peers {
         too_many
     }
 
-    /// The peer speaks another version. Until when it should not be dialled.
+    /// Records that `peer` has an incompatible protocol version. Returns when it can be dialled again.
     pub(super) fn speaks_otherwise(&mut self, now: Instant, peer: NodeId) -> Instant {
         let until = now + OTHER_VERSION;
         if let Some(offender) = self.offender(now, peer) {
@@ -211,23 +211,23 @@ impl Peers {
         until
     }
 
-    /// Until when a peer is put aside, if it is.
+    /// Returns the end of the peer's ban, if it is banned.
     pub(super) fn aside_until(&self, now: Instant, peer: NodeId) -> Option<Instant> {
         self.offenders.get(&peer).map(|offender| offender.aside_until).filter(|until| now < *until)
     }
 
-    /// Offences of a peer, since it was first met.
+    /// Returns the total number of offences recorded for `peer`.
     pub(super) fn offences(&self, peer: NodeId) -> u64 {
         self.offenders.get(&peer).map_or(0, |offender| offender.total)
     }
 
-    /// Those who should have said hello by now.
+    /// Returns the peers whose `Hello` is overdue.
     pub(super) fn silent(&self, now: Instant) -> alloc::vec::Vec<NodeId> {
         let late = |peer: &Peer| peer.greeted.is_none() && now.since(peer.since) >= HELLO_PATIENCE;
         self.peers.iter().filter(|(_, peer)| late(peer)).map(|(id, _)| *id).collect()
     }
 
-    /// Forgets old offences; once a second will do.
+    /// Drops expired offence records. Calling this once per second is enough.
     pub(super) fn tidy(&mut self, now: Instant) {
         let peers = &self.peers;
         self.offenders.retain(|id, offender| {
@@ -287,7 +287,7 @@ mod tests {
         assert_eq!(connect(&mut peers, at(1000), HIGH, 2), Verdict::Refuse(Why::PutAside));
         assert_eq!(connect(&mut peers, at(60_000), HIGH, 2), Verdict::Take(Some(ConnectionId(1))));
         assert_eq!(peers.offences(HIGH), 4);
-        // Rare ones are forgiven.
+        // Infrequent offences never lead to a ban.
         assert!((1..20).all(|minute| !peers.offended(at(60_000 + minute * 60_000), HIGH)));
     }
 

@@ -1,7 +1,8 @@
-//! Which node each client was given when it was set up here.
+//! Remembers which node was assigned to each client that was set up through this node.
 //!
-//! A site's clients are mostly set up by one line, which names one node. That node can count whom it has sent where: by their addresses
-//! alone the busiest of five nodes would have a fifth more clients than the mean, and everybody waits for it when all want the same.
+//! Most clients of a site run the same setup command, which names one node, so that node can balance the assignments by
+//! counting. If clients were assigned by address alone, the busiest of five nodes would have 20% more clients than
+//! average, and would be the bottleneck when all clients download at once.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -11,7 +12,7 @@ use super::Cluster;
 use super::query::{turn, without_load};
 use crate::identity::NodeId;
 
-/// Clients remembered; later ones are shared out by their numbers alone.
+/// The maximum number of remembered clients. Further clients are assigned a node but are not recorded.
 const CLIENTS_MAX: usize = 64 * 1024;
 
 #[derive(Clone, Debug, Default)]
@@ -21,8 +22,9 @@ pub(super) struct Placements {
 }
 
 impl Cluster {
-    /// As [`Self::nodes_by_load`], for a client that is set up and keeps to its first node for long: what the nodes do at this moment counts
-    /// nothing. Each gets as many clients as the next, and a client that comes again keeps its node.
+    /// Like [`Self::nodes_by_load`], but for a client that is being set up and will keep its first node for a long
+    /// time. The current load is therefore ignored. Every node gets about the same number of clients, and a returning
+    /// client keeps its node.
     pub fn nodes_for_new(&mut self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = without_load(self.nodes_for_clients());
         let ids: Vec<NodeId> = nodes.iter().map(|(node, _)| *node).collect();
@@ -33,8 +35,8 @@ impl Cluster {
 }
 
 impl Placements {
-    /// The place in `nodes` of the one that `client` is to ask: the one that it was given before, unless another has fewer clients by two or
-    /// more, or else the first with the fewest from `turn` on.
+    /// Returns the index in `nodes` of the node for `client`. A client keeps its previous node unless another has at
+    /// least two clients fewer. Otherwise it gets the first node with the fewest clients, searching from index `turn`.
     pub(super) fn place(&mut self, client: u64, nodes: &[NodeId], turn: usize) -> usize {
         let clients = |place: usize| self.clients.get(&nodes[place]).copied().unwrap_or(0);
         let in_turn = (turn..nodes.len()).chain(0..turn);

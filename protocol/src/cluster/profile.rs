@@ -1,4 +1,4 @@
-//! A node's description for people: its name, and the address at which it serves clients.
+//! A node's display name and the port on which it serves clients.
 
 use alloc::string::String;
 use core::net::SocketAddr;
@@ -6,17 +6,18 @@ use core::net::SocketAddr;
 use crate::message::NODE_NAME_MAX;
 use crate::wire::FewBytes;
 
-/// The description that a node sends for people and their clients.
+/// The details that a node advertises for display and for client configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Profile {
-    /// At most [`NODE_NAME_MAX`] bytes, without control characters: it is shown on terminals and pages. Empty: unknown.
+    /// The display name, or empty if unknown. It has at most [`NODE_NAME_MAX`] bytes and no control characters, because
+    /// it is shown in terminals and in the web UI.
     pub(super) name: String,
-    /// Zero: unknown.
+    /// The port for clients, or zero if unknown.
     pub(super) client_port: u16,
 }
 
 impl Profile {
-    /// Of what a peer sent, which may be anything.
+    /// Creates a profile from untrusted input, sanitising and truncating the name.
     pub(super) fn received(name: &[u8], client_port: u16) -> Self {
         let mut clean = String::new();
         for letter in String::from_utf8_lossy(name).chars().filter(|letter| !letter.is_control()) {
@@ -28,12 +29,13 @@ impl Profile {
         Self { name: clean, client_port }
     }
 
-    /// The name as it is sent.
+    /// Returns the name in its wire form.
     pub(super) fn wire_name(&self) -> FewBytes<NODE_NAME_MAX> {
         FewBytes::of(self.name.as_bytes())
     }
 
-    /// Returns the address for clients of a node that peers reach at `address`: both use the same port unless it says otherwise.
+    /// Returns the client address of a node that peers reach at `address`. The port is the same unless the profile
+    /// specifies another.
     pub(super) fn client_address(&self, mut address: SocketAddr) -> SocketAddr {
         if self.client_port != 0 {
             address.set_port(self.client_port);

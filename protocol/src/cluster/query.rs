@@ -1,4 +1,4 @@
-//! Questions that the driver may ask at any time, without side effects.
+//! Read-only queries that the driver can make at any time.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,24 +14,25 @@ use crate::message::{Cause, Head};
 use crate::popularity::REQUEST;
 use crate::rendezvous::home;
 
-/// An object from a peer is kept when it was asked for so much here lately, in units of [`REQUEST`].
+/// An object read from a peer is cached locally if its recent local request count reaches this, in units of
+/// [`REQUEST`].
 const WORTH_KEEPING: u32 = 4 * REQUEST;
-/// Loads that differ by less are about equal: in finer steps all clients would go to the same node.
+/// Loads are compared in steps of this size. With finer steps, all clients would be sent to the same node.
 const LOAD_STEP: u8 = 32;
-/// Reports of other nodes about demand count for so long.
+/// How long a peer's report of its most requested packages stays valid.
 const TOPS_BELIEVED: Duration = Duration::from_secs(180);
 
 /// The site as this node sees it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Status {
-    /// This node's present life.
+    /// This node's current incarnation.
     pub incarnation: Incarnation,
-    /// The head that this node has sent last.
+    /// This node's latest status summary.
     pub head: Head,
-    /// Live members other than this node, in the order of their ids.
+    /// The live members other than this node, ordered by ID.
     pub members: Vec<MemberStatus>,
-    /// Memory of what the peers hold, in bytes.
+    /// The memory used by the copies of the peers' inventories, in bytes.
     pub mirrors_bytes: usize,
 }
 
@@ -39,60 +40,62 @@ pub struct Status {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// The member's id.
+    /// The member's ID.
     pub node: NodeId,
-    /// Its name for people; empty while unknown.
+    /// The member's display name, or empty if unknown.
     pub name: String,
-    /// The address at which it says it can be reached.
+    /// The address that the member advertises to peers.
     pub address: Option<SocketAddr>,
-    /// The address at which it serves clients.
+    /// The address at which the member serves clients.
     pub client_address: Option<SocketAddr>,
-    /// Whether there is a connection on which it has said hello.
+    /// Whether the member is connected and has sent its `Hello`.
     pub connected: bool,
-    /// The head that it has sent last.
+    /// The member's latest known status summary.
     pub head: Option<Head>,
-    /// Whether what this node knows of its inventory is as its head says.
+    /// Whether the local copy of the member's inventory is up to date with `head`.
     pub current: bool,
-    /// How often it did what no sound node does.
+    /// The number of protocol violations by the member.
     pub offences: u64,
 }
 
 impl Cluster {
-    /// Returns this node's id.
+    /// Returns this node's ID.
     pub const fn own(&self) -> NodeId {
         self.own
     }
 
-    /// Returns the head that this node has sent last.
+    /// Returns this node's latest status summary.
     pub const fn head(&self) -> &Head {
         &self.head
     }
 
-    /// Returns the nodes to ask for `key`, best first, as far as is known; this node itself is not asked whether it has it.
+    /// Returns the peers that probably have `key`, best first. This node's own cache is not considered.
     ///
-    /// A hint: any of them may say that it does not have it, in 2 of 10,000 cases without having ever had it. No peer that is known
-    /// to be dead, unconnected or a liar is named. When all fail: [`super::Input::Claim`] with the last as `broken`.
+    /// The plan is only a hint. A peer may have evicted the object, and about 2 in 10,000 lookups are false positives.
+    /// Peers that are dead, disconnected or known to have sent corrupt data are excluded. If all sources fail, send
+    /// [`super::Input::Claim`] with the last one as `broken`.
     pub fn plan(&self, key: Key) -> Plan {
         let holders = self.mirrors.holders(key.short()).filter(|peer| self.is_usable(*peer));
         let sources = self.health.sources(self.now, key, holders.map(|peer| (peer, self.load_of(peer))));
         let wanted = self.replication.local().amount(self.now, &key) >= WORTH_KEEPING;
-        // The only other copy may go at any time, and one that leaves takes its copy with it.
+        // Keep the object if only one peer has it, because that peer can evict it or leave at any time.
         let keep = wanted || sources.len() < 2;
         Plan { sources, keep }
     }
 
-    /// Has this node's store `key`?
+    /// Returns whether this node's cache contains `key`.
     pub fn holds(&self, key: Key) -> bool {
         self.inventory.holds(key.short())
     }
 
-    /// How many other live nodes probably hold `key`: for eviction, which drops duplicates first. Those that leave don't count.
+    /// Returns how many other live nodes probably have `key`, not counting draining nodes. Eviction uses this to remove
+    /// duplicates first.
     pub fn copies_elsewhere(&self, key: Key) -> usize {
         self.staying_holders(key).count()
     }
 
-    /// Is `key`, which this node holds, for another node to keep, should only one of them? All agree on which that is, so that two that
-    /// want room in the same moment do not both drop what each believes the other to have.
+    /// Returns whether another node is responsible for keeping the last copy of `key`. All nodes agree on which holder
+    /// that is, so two nodes that free space at the same time do not both evict the object.
     pub fn is_spare(&self, key: Key) -> bool {
         let own = (affinity(self.own, key), self.own);
         self.staying_holders(key).any(|peer| (affinity(peer, key), peer) > own)
@@ -103,45 +106,46 @@ impl Cluster {
         self.mirrors.holders(key.short()).filter(|peer| self.is_live(*peer)).filter(stays)
     }
 
-    /// Was an object with these names and this URL, which upstream has confirmed `age` ago, to be forgotten since? Why, if it was: a peer
-    /// that still has it has not heard of that yet.
+    /// Returns the cause of a purge that matches these keys or this URL and was issued since the object's last
+    /// revalidation, `age` ago. A peer that still offers such an object has not received the purge yet.
     pub fn is_forgotten(&self, names: &[Key], url: &str, age: Duration) -> Option<Cause> {
         self.forgetting.is_forgotten(self.now, names, url, age)
     }
 
-    /// How many nodes download from upstream, as far as they are held to a limit and have said so; this one is always counted. Each takes
-    /// that part of the limit.
+    /// Returns the number of nodes that share the site's upstream bandwidth limit: this node, plus the rate-limited
+    /// peers that have reported that they are downloading.
     pub fn uplink_users(&self) -> usize {
         self.uplink.users()
     }
 
-    /// For how long an upstream is still to be left alone, because it has told a node so.
+    /// Returns the remaining backoff time for an upstream that has rate-limited a node of the site.
     pub fn left_alone(&self, upstream: Key) -> Duration {
         self.left_alone.left(self.now, upstream)
     }
 
-    /// The node that decides about `key`; this one when it is alone or leaves.
+    /// Returns the coordinator for `key`, or this node if no node is eligible.
     pub fn home_of(&self, key: Key) -> NodeId {
         home(key, self.homes.iter().copied()).unwrap_or(self.own)
     }
 
-    /// Live members other than this node, connected or not, in the order of their ids.
+    /// Returns the live members other than this node, whether connected or not, ordered by ID.
     pub fn members(&self) -> impl ExactSizeIterator<Item = NodeId> {
         self.membership.live().keys().copied()
     }
 
-    /// Live members that are connected, in the order of their ids.
+    /// Returns the live members that are connected, ordered by ID.
     pub fn reachable(&self) -> impl Iterator<Item = NodeId> {
         self.membership.live().keys().copied().filter(|peer| self.peers.is_greeted(*peer))
     }
 
-    /// Returns a node's name for people, if it has sent one.
+    /// Returns a node's display name, if it has sent one.
     pub fn name_of(&self, node: NodeId) -> Option<&str> {
         self.profiles.get(&node).map(|profile| profile.name.as_str()).filter(|name| !name.is_empty())
     }
 
-    /// For lists handed to clients: live nodes that don't leave, this one too, the least loaded first; with the address at which
-    /// each serves clients. `client` is any number that tells clients apart: nodes about equally loaded take them in turn.
+    /// Returns the nodes to offer to a client, least loaded first, each with its client address. The list has all live
+    /// nodes that are not draining, including this one. `client` is any number that identifies the client; it rotates
+    /// the order of nodes with similar load.
     pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = self.nodes_for_clients();
         nodes.sort_by_key(|(load, ..)| *load / LOAD_STEP);
@@ -151,7 +155,7 @@ impl Cluster {
         without_load(nodes)
     }
 
-    /// With the load of each, in the order of their ids.
+    /// Returns the nodes that can serve clients, each with its load and client address, ordered by ID.
     pub(super) fn nodes_for_clients(&self) -> Vec<(u8, NodeId, Option<SocketAddr>)> {
         let stays = |node: NodeId| self.heads.of(node).is_none_or(|head| !head.draining);
         let others =
@@ -166,7 +170,7 @@ impl Cluster {
         nodes
     }
 
-    /// The package names most asked for in the whole site, most first, in units of [`REQUEST`].
+    /// Returns the most requested package names in the site, in descending order, with counts in units of [`REQUEST`].
     pub fn popular_names(&self, count: usize) -> Vec<(String, u64)> {
         let mut sums: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         for (name, amount) in self.names.tops(self.now, count.max(64)) {
@@ -180,13 +184,13 @@ impl Cluster {
         most(sums, count).into_iter().map(|(name, sum)| (String::from_utf8_lossy(&name).into_owned(), sum)).collect()
     }
 
-    /// The package names most asked for at this node, most first, in units of [`REQUEST`].
+    /// Returns the most requested package names on this node, in descending order, with counts in units of [`REQUEST`].
     pub fn own_names(&self, count: usize) -> Vec<(String, u32)> {
         let names = self.names.tops(self.now, count).into_iter();
         names.map(|(name, amount)| (String::from_utf8_lossy(&name).into_owned(), amount)).collect()
     }
 
-    /// The keys most asked for in the whole site, most first, in units of [`REQUEST`].
+    /// Returns the most requested keys in the site, in descending order, with counts in units of [`REQUEST`].
     pub fn popular_keys(&self, count: usize) -> Vec<(Key, u64)> {
         let mut sums: BTreeMap<Key, u64> = BTreeMap::new();
         for (key, amount) in self.replication.local().tops(self.now, count.max(64)) {
@@ -200,7 +204,7 @@ impl Cluster {
         most(sums, count)
     }
 
-    /// The site as this node sees it.
+    /// Returns this node's view of the site.
     pub fn status(&self) -> Status {
         let member = |contact: &Contact| MemberStatus {
             node: contact.node,
@@ -220,8 +224,8 @@ impl Cluster {
         }
     }
 
-    /// Another node that probably has `key`, for one who asks for it in vain. None when the asker seems to have it itself: then it
-    /// wants another version.
+    /// Returns a node other than `asker` that probably has `key`. Returns `None` if `asker` appears to have the key
+    /// itself, because it then needs a different version.
     pub(super) fn holder_for(&self, asker: NodeId, key: Key) -> Option<NodeId> {
         let own = self.inventory.holds(key.short());
         if self.mirrors.holds(asker, key.short()) || (own && asker == self.own) {
@@ -251,10 +255,10 @@ pub(super) fn without_load(nodes: Vec<(u8, NodeId, Option<SocketAddr>)>) -> Vec<
     nodes.into_iter().map(|(_, node, address)| (node, address)).collect()
 }
 
-/// Which of `count` nodes is this client's. Neighbouring numbers, as addresses on a LAN are, come to different nodes, so that each has as many
-/// clients as the next; by chance alone the busiest of a hundred would have half as many again.
+/// Maps `client` to one of `count` nodes. Consecutive numbers, such as LAN addresses, are spread evenly. With a random
+/// assignment, the busiest of 100 nodes would have 50% more clients than average.
 pub(super) const fn turn(client: u64, count: usize) -> usize {
-    /// 2^64 divided by the golden ratio: its multiples are spread evenly, however many there are.
+    /// 2^64 divided by the golden ratio. Any number of its consecutive multiples is spread evenly.
     const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
     ((client.wrapping_mul(GOLDEN) as u128 * count as u128) >> 64) as usize
 }
@@ -273,7 +277,7 @@ mod tests {
     #[test]
     fn neighbouring_clients_are_shared_out_evenly() {
         let network = u64::from(u32::from_be_bytes([192, 0, 2, 0]));
-        // Every address, every other, every tenth, and one in each of many networks.
+        // The clients use every address, every second address, every tenth address, or one address per /24 network.
         for step in [1, 2, 10, 256] {
             for nodes in [2, 5, 16, 100] {
                 let mut clients = alloc::vec![0u32; nodes];

@@ -1,5 +1,7 @@
-//! Somebody shows this node's own certificate: the node itself, met at one of its own addresses, or another that was given a copy of
-//! its key. The first words tell which: only another is in another life.
+//! Handles connections on which the peer presents this node's own certificate.
+//!
+//! Either the node has dialled one of its own addresses, or another node has a copy of its private key. The `Hello`
+//! distinguishes the two cases, because only another node has a different incarnation.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -11,14 +13,14 @@ use crate::message::Message;
 use crate::output::{Output, Why};
 use crate::time::Instant;
 
-/// Such connections at once.
+/// The maximum number of concurrent connections with this node's own identity.
 const OPEN_MAX: usize = 8;
-/// How long such a connection stays: long enough for both sides to hear each other's first words.
+/// How long a connection with this node's own identity stays open, so that both sides receive the other's `Hello`.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// People are told of a copied key once in so long.
+/// The minimum interval between reports of a duplicate identity.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
-/// The connections with oneself, or with a double.
+/// The connections to this node itself or to a node with a copy of its private key.
 #[derive(Debug, Default)]
 pub(super) struct Reflections {
     open: Vec<Reflection>,
@@ -28,13 +30,13 @@ pub(super) struct Reflections {
 #[derive(Debug)]
 struct Reflection {
     connection: ConnectionId,
-    /// The address that was dialled, while it is unknown who lives there.
+    /// The dialled address, or `None` for an incoming connection.
     address: Option<SocketAddr>,
     until: Instant,
 }
 
 impl Cluster {
-    /// A connection with who has this node's key. `dialled`: at which address.
+    /// Handles a new connection with this node's own identity. `dialled` is the address if this node dialled it.
     pub(super) fn met_own_key(&mut self, connection: ConnectionId, dialled: Option<SocketAddr>) {
         if self.reflections.open.len() >= OPEN_MAX {
             self.end_reflection(connection, dialled);
@@ -45,7 +47,7 @@ impl Cluster {
         self.say_hello(self.own);
     }
 
-    /// Bytes from who has this node's key; only the first words count.
+    /// Handles bytes from a peer with this node's own identity. Everything except a `Hello` is ignored.
     pub(super) fn heard_own_key(&mut self, bytes: &[u8]) {
         if self.reflections.open.is_empty() {
             return;
@@ -63,14 +65,14 @@ impl Cluster {
             }
             return;
         }
-        // The connections stay a moment longer, so that the double hears of it as well.
+        // Leave the connections open briefly, so that the other node detects the duplicate too.
         if self.reflections.told.is_none_or(|told| self.now.since(told) >= TELL_EVERY) {
             self.reflections.told = Some(self.now);
             self.out.push(Output::DuplicateIdentity);
         }
     }
 
-    /// Such a connection has ended by itself.
+    /// Handles the loss of a connection with this node's own identity.
     pub(super) fn lost_reflection(&mut self, connection: ConnectionId) {
         let open = &mut self.reflections.open;
         if let Some(place) = open.iter().position(|reflection| reflection.connection == connection) {
@@ -79,7 +81,7 @@ impl Cluster {
         }
     }
 
-    /// Ends those that have stayed long enough; once a second will do.
+    /// Closes the expired connections with this node's own identity. Calling this once per second is enough.
     pub(super) fn tidy_reflections(&mut self) {
         let now = self.now;
         let (over, open) = core::mem::take(&mut self.reflections.open).into_iter().partition(|open| open.until <= now);
@@ -88,7 +90,7 @@ impl Cluster {
         over.into_iter().for_each(|reflection| self.end_reflection(reflection.connection, reflection.address));
     }
 
-    /// `again`: where it is worth to look again later.
+    /// Closes a connection with this node's own identity. If `again` is set, that address is dialled again later.
     fn end_reflection(&mut self, connection: ConnectionId, again: Option<SocketAddr>) {
         self.out.push(Output::Disconnect { peer: self.own, connection, why: Why::Myself });
         again.into_iter().for_each(|address| self.dial_failed(address));

@@ -1,4 +1,4 @@
-//! Tests of one node alone. `simulations` tests how several get on with each other.
+//! Tests of one or two `Cluster` instances. The `simulations` crate tests larger sites.
 
 use alloc::vec;
 
@@ -24,7 +24,7 @@ fn outputs(cluster: &mut Cluster) -> Vec<Output> {
     core::iter::from_fn(|| cluster.poll_output()).collect()
 }
 
-/// A node with one connection on which both have said hello.
+/// Returns a node that has exchanged `Hello` messages with `PEER`.
 fn met() -> Cluster {
     let mut cluster = alone();
     meet(&mut cluster, PEER);
@@ -32,7 +32,7 @@ fn met() -> Cluster {
     cluster
 }
 
-/// A connection comes about, and the peer says hello.
+/// Connects `peer` and delivers its `Hello`.
 fn meet(cluster: &mut Cluster, peer: NodeId) {
     let connection = ConnectionId(1);
     cluster.handle(at(1), Input::Connected { peer, connection, address: None, dialled: false });
@@ -49,7 +49,7 @@ fn meet(cluster: &mut Cluster, peer: NodeId) {
     cluster.handle(at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
 }
 
-/// The head of a node that has nothing yet.
+/// Returns the `Head` of a node with an empty cache.
 fn head(node: NodeId) -> Head {
     let epoch = Incarnation(7);
     Head { node, epoch, beat: 0, sequence: 0, count: 0, load: 0, room: 9, draining: false, bytes: 0 }
@@ -200,7 +200,7 @@ fn time_that_goes_back_stands_still() {
     assert!(cluster.poll_deadline() >= Some(at(5000)));
 }
 
-/// The messages among some outputs that go to a peer.
+/// Returns the messages in `outputs` that are addressed to `peer`.
 fn said_to(peer: NodeId, outputs: Vec<Output>) -> Vec<Message> {
     let frame = |output| match output {
         Output::Send { to, frame, .. } if to == peer => Some(frame),
@@ -209,7 +209,7 @@ fn said_to(peer: NodeId, outputs: Vec<Output>) -> Vec<Message> {
     outputs.into_iter().filter_map(frame).filter_map(|frame| Message::decode(&frame).ok()?.0).collect()
 }
 
-/// A key that is at home at one of the two nodes of [`met`].
+/// Returns a key whose coordinator is `node`, which must be one of the two nodes in [`met`].
 fn at_home_at(node: NodeId) -> Key {
     (0..=u8::MAX)
         .map(|n| Key([n; 16]))
@@ -229,7 +229,7 @@ fn who_takes_a_copy_tells_the_home_which_sends_others_there_before_gossip_does()
     cluster.handle(at(11), Input::Copied { key, done: true });
     let said = said_to(PEER, outputs(&mut cluster));
     assert_eq!(said, [Message::Ended(key, true), Message::Copied(key, true)]);
-    // A node that has the object already also reports it: the one that asks has not heard of it.
+    // A node that already has the object reports it too, because the requester evidently does not know.
     cluster.handle(at(12), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
     assert_eq!(said_to(PEER, outputs(&mut cluster)), [Message::Ended(key, true), Message::Copied(key, true)]);
 
@@ -243,7 +243,7 @@ fn who_takes_a_copy_tells_the_home_which_sends_others_there_before_gossip_does()
     assert_eq!(said_to(PEER, outputs(&mut home)), [verdict]);
 }
 
-/// Two nodes, and all that the second has said to the first.
+/// Two connected nodes, and a record of all frames that the second has sent to the first.
 struct Pair {
     first: Cluster,
     second: Cluster,
@@ -323,7 +323,7 @@ fn what_was_said_before_is_no_news() {
     let before = known(&pair);
     let said = core::mem::take(&mut pair.said);
     let kinds: Vec<u8> = said.iter().map(|frame| frame[0]).collect();
-    // First words, probes, lists, heads, and inventories.
+    // The recording includes `Hello`, `Swim`, `Heads`, `Delta` and `Page` messages.
     assert!([1, 2, 4, 6, 8].iter().all(|kind| kinds.contains(kind)), "{kinds:?}");
     for (from, bytes) in [peer, third].into_iter().flat_map(|from| said.iter().map(move |bytes| (from, bytes))) {
         pair.first.handle(at(pair.now), Input::Received { from, bytes: bytes.clone() });
@@ -338,7 +338,7 @@ fn what_was_said_before_is_no_news() {
 }
 
 proptest! {
-    /// Of four packets the fourth at the latest is one too many: then there is silence.
+    /// The fourth offence bans the peer, and its later packets are ignored.
     #[test]
     fn no_bytes_panic_and_who_sends_such_is_put_aside(packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 1..40)) {
         let mut cluster = met();
@@ -352,7 +352,7 @@ proptest! {
         prop_assert_eq!(aside, offences == 4);
     }
 
-    /// Sound messages with any contents, in any order, from one who is a member.
+    /// A member sends well-framed messages with arbitrary bodies in arbitrary order.
     #[test]
     fn no_messages_panic(kinds in prop::collection::vec((1u8..26, prop::collection::vec(any::<u8>(), 0..80)), 1..60)) {
         let mut cluster = met();

@@ -1,4 +1,4 @@
-//! MultiSource memberships in virtual time, joined by a net that delivers at once and can cut nodes off.
+//! Tests of several `Membership` instances in virtual time, on a network that has no latency and can isolate nodes.
 
 use alloc::collections::BTreeSet;
 use alloc::vec;
@@ -18,7 +18,7 @@ fn contact(number: usize, incarnation: u64) -> Contact {
 }
 
 impl Site {
-    /// All nodes have been met by the first, and by nobody else.
+    /// Creates `count` nodes, each of which initially knows only the first node.
     fn new(count: usize) -> Self {
         let nodes =
             (0..count).map(|number| Membership::new(contact(number, 1), Random::seeded(number as u64))).collect();
@@ -87,7 +87,7 @@ fn the_dead_are_found_out_and_come_back() {
     site.run(Duration::from_secs(5));
     assert!(site.live().iter().enumerate().all(|(number, live)| number == 3 || *live == 8), "{:?}", site.live());
     site.cut.clear();
-    // As on a new connection: each says who it is.
+    // Introduce the nodes to each other, as `Hello` does on a new connection.
     let returned = *site.nodes[3].own();
     (0..10).filter(|number| *number != 3).for_each(|number| {
         let other = *site.nodes[number].own();
@@ -113,7 +113,7 @@ fn a_short_sleep_costs_nobody_the_membership() {
     assert_eq!(site.live(), [4; 5]);
 }
 
-/// News of past lives makes nobody a member: neither of others' nor of one's own.
+/// Reports of dead incarnations, whether of this node or another, must not create members.
 #[test]
 fn the_dead_do_not_rise_by_renaming() {
     let mut node = Membership::new(contact(0, 5), Random::seeded(1));

@@ -1,4 +1,4 @@
-//! The bytes of every kind, for ever; and what happens to bytes that are no message.
+//! Tests that the encoding of every message stays stable and that invalid input is rejected.
 
 use alloc::format;
 use alloc::string::String;
@@ -28,7 +28,7 @@ fn addresses() -> Few<SocketAddr, ADDRESSES_MAX> {
     Few::of(["192.0.2.1:3142", "[2001:db8::1]:3142"].map(|address| address.parse().unwrap()))
 }
 
-/// One message of each kind, in the order of their numbers.
+/// Returns one message of each kind, ordered by kind number.
 fn examples() -> Vec<Message> {
     let member = Member {
         node: NODE,
@@ -102,7 +102,7 @@ fn examples() -> Vec<Message> {
     ]
 }
 
-/// Hexadecimal, with letters where the bytes of the examples' names stand.
+/// Formats bytes as hexadecimal, with placeholders for the example IDs, key and version.
 fn spelled(bytes: &[u8]) -> String {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     [(NODE.0, "<node>"), (OTHER.0, "<other>"), (KEY.0, "<key>"), ([3; 16], "<version>")].iter().fold(
@@ -121,7 +121,7 @@ fn the_bytes_of_every_kind_are_for_ever() {
     assert_eq!(now, golden, "nodes of other versions would not understand this");
 }
 
-/// Messages as older nodes send them, without the appended fields.
+/// Older nodes send these messages without the appended fields.
 #[test]
 fn the_bytes_of_before_are_still_understood() {
     let bare = Head { bytes: 0, ..HEAD };
@@ -148,7 +148,7 @@ fn the_bytes_of_before_are_still_understood() {
     assert_eq!(golden.len(), expected.len());
     for (bytes, message) in golden.iter().zip(expected) {
         assert_eq!(Message::decode(bytes), Ok((Some(message.clone()), &[][..])));
-        // And who sent them understands what is sent now: the fields of before come first.
+        // Older nodes can also read the current encoding, because the original fields come first.
         let (now, before) = (message.encode(), split(bytes).unwrap().1);
         assert_eq!(&split(&now).unwrap().1[..before.len()], before);
     }
@@ -225,7 +225,7 @@ fn the_longest_of_each_kind_fits_its_bound() {
         }),
         Message::Swim(FewBytes::of(&[255; SWIM_MAX])),
         Message::Members(GrownFew::of(vec![member; MEMBERS_SENT])),
-        // Epochs are milliseconds of the wall clock; datagrams are made for such, not for the greatest there can be.
+        // Epochs are wall-clock milliseconds. Datagrams are sized for realistic values, not for the maximum.
         Message::Heads(GrownFew::of(vec![
             Head {
                 epoch: Incarnation(1 << 42),
@@ -283,7 +283,7 @@ fn a_head_that_claims_more_than_its_kind_may_have_is_refused_by_itself() {
             assert_eq!(header(bound + 1), Err(WireError::TooLong));
         }
     }
-    // Of a later version's kind nobody knows.
+    // An unknown kind has no limit of its own, so only `BODY_MAX` applies.
     assert!(Message::header(&wire::frame_head(200, BODY_MAX)).unwrap().is_some());
 }
 
@@ -294,7 +294,7 @@ proptest! {
     fn no_body_panics_any_kind(kind in 0u8..30, body in prop::collection::vec(any::<u8>(), 0..200)) {
         let bytes = frame(kind, &body);
         if let Ok((Some(message), _)) = Message::decode(&bytes) {
-            // A decoded message can be encoded again and then decodes alike.
+            // Encoding a decoded message and decoding it again gives the same message.
             let again = message.encode();
             prop_assert_eq!(Message::decode(&again), Ok((Some(message), &[][..])));
         }

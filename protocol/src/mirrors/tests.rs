@@ -1,4 +1,4 @@
-//! A mirror against the inventory it copies, with every answer as the wire would carry it.
+//! Tests of a mirror against the inventory that it copies, using the real protocol messages.
 
 use super::*;
 use crate::inventory::Inventory;
@@ -12,7 +12,8 @@ struct Pair {
     now: Instant,
     random: Random,
     next: u64,
-    /// Changes made at the owner between a question and its answer, to provoke every order of things.
+    /// The number of changes that the owner makes between a request and its response, to exercise different
+    /// interleavings.
     unrest: u64,
 }
 
@@ -39,7 +40,7 @@ impl Pair {
         }
     }
 
-    /// Lets the mirror ask until it has nothing to ask for; returns how many questions it took.
+    /// Runs the mirror until it sends no more requests. Returns the number of requests sent.
     fn settle(&mut self) -> usize {
         let head = (self.owner.epoch(), self.owner.sequence(), self.owner.count());
         self.mirrors.announced(self.now, OWNER, head, &mut self.random);

@@ -1,4 +1,4 @@
-//! In virtual time, against peers that are slow, silent or break off.
+//! Tests of `Sources` in virtual time, with peers that are slow, stall or fail.
 
 use std::vec;
 
@@ -8,7 +8,7 @@ use super::*;
 
 const HEDGE: Duration = Duration::from_millis(200);
 const MIB: u64 = 1 << 20;
-/// A peer that is silent for so long is given up by the driver.
+/// The simulated driver drops a peer that sends nothing for this long.
 const GIVEN_UP: Duration = Duration::from_secs(3);
 
 fn peer(number: u8) -> NodeId {
@@ -58,7 +58,7 @@ fn of_a_slow_one_another_takes_the_second_half() {
     machine.arrived(at(250), RequestId(0), GROUP..20 * GROUP);
     let middle = (20 * GROUP + 100 * MIB) / 2;
     assert_eq!(all(&mut machine, at(250)), [ask(1, 1, middle.next_multiple_of(GROUP)..100 * MIB)]);
-    // The first one is through with its half, and called off before it goes on into the other.
+    // The first peer finishes its half, and its request is cancelled before it runs into the second half.
     machine.arrived(at(300), RequestId(0), 20 * GROUP..middle.next_multiple_of(GROUP));
     assert_eq!(all(&mut machine, at(300)), [Action::CallOff(RequestId(0))]);
 }
@@ -151,15 +151,15 @@ fn one_that_has_it_later_helps() {
     assert!(matches!(&actions[..], [Action::Ask { peer: whom, .. }] if *whom == peer(1)), "{actions:?}");
 }
 
-/// How a peer behaves whenever it is asked.
+/// The behaviour of a simulated peer for every request.
 #[derive(Clone, Debug)]
 struct Conduct {
     first_byte: u64,
-    /// Per millisecond.
+    /// The transfer rate in bytes per millisecond.
     bytes: u64,
-    /// It is silent from this time on, and until this.
+    /// The period during which the peer sends nothing, in milliseconds.
     silence: Range<u64>,
-    /// It breaks off after so many bytes in all.
+    /// The peer fails after sending this many bytes in total.
     fails_after: u64,
 }
 
@@ -174,7 +174,7 @@ struct Sending {
 struct Ran {
     missing: u64,
     took: u64,
-    /// Bytes that came, those that came twice included.
+    /// The number of bytes received, including duplicates.
     received: u64,
 }
 
@@ -239,7 +239,7 @@ fn several_slow_ones_are_nearly_as_quick_as_their_sum() {
     let alone = run(&[steady(10_000)], 100 * MIB);
     let four = run(&[steady(10_000), steady(10_000), steady(10_000), steady(10_000)], 100 * MIB);
     assert!(four.took < alone.took * 3 / 10, "{} ms, alone {} ms", four.took, alone.took);
-    // The last bytes of a part that was taken away arrive twice.
+    // A few bytes arrive twice at the point where a range was split.
     assert!(four.received < 100 * MIB + GROUP, "{}", four.received);
     let uneven = run(&[steady(1000), steady(30_000)], 100 * MIB);
     assert!(uneven.took < 100 * MIB / 31_000 * 5 / 4 + 1000, "{} ms", uneven.took);

@@ -1,4 +1,4 @@
-//! The bytes of every kind, for ever; what happens to others; and which groups cover what.
+//! Tests of the transfer protocol: stable encoding, rejection of invalid input, and the mapping of spans to groups.
 
 use alloc::format;
 use alloc::string::String;
