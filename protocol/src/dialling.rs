@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_retried_ever_more_rarely_but_for_ever() {
+    fn failed_dials_are_retried_indefinitely_with_bounded_delay() {
         let (mut dialling, mut random) = (Dialling::default(), Random::seeded(1));
         dialling.discovered(at(0), OWN, address(1), None);
         let mut now = at(0);
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_connected_are_not_dialled() {
+    fn connected_peers_are_not_dialled() {
         let (mut dialling, mut random) = (Dialling::default(), Random::seeded(1));
         let peer = NodeId([1; 16]);
         dialling.lives_at(at(0), OWN, peer, address(1));
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dial_without_an_answer_is_made_again() {
+    fn dial_without_a_result_is_repeated() {
         let mut dialling = Dialling::default();
         (0..40).for_each(|number| dialling.discovered(at(0), OWN, address(number), None));
         let first = dialling.due(at(0), |_| false);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_leaves_nothing_behind() {
+    fn expired_address_is_removed_from_all_tables() {
         let mut dialling = Dialling::default();
         let peers = [1, 2].map(|peer| NodeId([peer; 16]));
         dialling.lives_at(at(0), OWN, peers[0], address(1));
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_does_not_push_out_the_configured_and_own_addresses_are_let_be() {
+    fn address_flood_keeps_seeds_and_skips_own_addresses() {
         let mut dialling = Dialling::default();
         dialling.seed(at(0), address(9999));
         dialling.is_own(address(7));
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_one_peer_are_dialled_in_turn_until_one_answers() {
+    fn addresses_of_one_peer_are_staggered_until_one_connects() {
         let (mut dialling, peer) = (Dialling::default(), NodeId([9; 16]));
         (1..=3).for_each(|number| dialling.discovered(at(0), OWN, address(number), Some(peer)));
         assert_eq!(dialling.due(at(0), |_| false).len(), 1);

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn false_answers_are_as_rare_as_promised() {
+    fn full_table_keeps_the_false_positive_bound() {
         let mut random = Random::seeded(2);
         let (mut table, _) = filled(100_000, &mut random);
         while !table.outgrown() {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_table_has_room_for_half_as_many_again() {
+    fn new_table_has_fifty_percent_headroom() {
         for count in [0, 1, 63, 64, 1000, 1024, 5000, 1_000_000] {
             let geometry = Geometry::fitting(count);
             assert!(geometry.is_valid());
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_bucket_refuses() {
+    fn full_bucket_refuses_inserts() {
         let mut table = Table::new(Geometry::fitting(0));
         let inserted = (0..1000).filter(|_| table.insert(42)).count();
         assert_eq!((inserted, table.len()), (255, 255));
@@ -311,7 +311,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_multiset(steps in prop::collection::vec((0u64..40, any::<bool>()), 0..300)) {
+        fn table_behaves_like_a_multiset(steps in prop::collection::vec((0u64..40, any::<bool>()), 0..300)) {
             let mut table = Table::new(Geometry { page_bits: 2, buckets: 3 });
             let mut model = alloc::collections::BTreeMap::<u64, usize>::new();
             for (number, add) in steps {
@@ -336,7 +336,7 @@ mod tests {
         }
 
         #[test]
-        fn pages_survive_the_wire(hashes in prop::collection::vec(any::<u64>(), 0..200)) {
+        fn pages_round_trip_through_the_wire_form(hashes in prop::collection::vec(any::<u64>(), 0..200)) {
             let geometry = Geometry { page_bits: 0, buckets: 20 };
             let page = Page::of(geometry, hashes);
             let (counts, remainders, sum) = page.parts();
@@ -344,7 +344,7 @@ mod tests {
         }
 
         #[test]
-        fn no_parts_panic(counts: Vec<u8>, remainders: Vec<u8>, hash: u64) {
+        fn arbitrary_page_parts_do_not_panic(counts: Vec<u8>, remainders: Vec<u8>, hash: u64) {
             let geometry = Geometry { page_bits: 0, buckets: 4 };
             if let Some(page) = Page::from_parts(geometry, &counts, &remainders, 0) {
                 let mut table = Table::new(geometry);

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answers_of_all_are_counted_and_nobody_is_waited_for_without_end() {
+    fn purge_sums_responses_and_times_out_on_silent_peers() {
         let (mut own, mut out) = (Forgetting::default(), Outbox::default());
         let (peers, members) = ((2..=6).map(node).collect(), (2..=5).map(node).collect());
         own.order(at(0), (7, keys(), Cause::Purged), true, (peers, members), &mut out);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_is_followed_once_and_told_on_as_old_as_it_is() {
+    fn received_purge_is_applied_once_and_forwarded_with_its_age() {
         let (mut own, mut out) = (Forgetting::default(), Outbox::default());
         own.ordered(at(10_000), node(2), message(7, 4000, keys()), &mut out);
         let (what, age) = (keys(), Duration::from_secs(4));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_upstream_has_confirmed_since_is_not_forgotten() {
+    fn object_revalidated_after_a_purge_is_kept() {
         let (mut own, mut out) = (Forgetting::default(), Outbox::default());
         let below = |prefix: &[u8]| What::Below(FewBytes::of(prefix));
         own.order(at(60_000), (1, keys(), Cause::Gone), false, Default::default(), &mut out);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_and_done_at_once_has_bounds() {
+    fn remembered_and_running_purges_are_bounded() {
         let (mut own, mut out) = (Forgetting::default(), Outbox::default());
         for id in 0..10_000 {
             let mut key = [0; 16];

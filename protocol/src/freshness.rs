@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn upstream_is_asked_once_for_all() {
+    fn concurrent_queries_share_one_revalidation() {
         let (mut home, mut out) = (Confirmations::default(), Outbox::default());
         let homes = [node(1)];
         for asker in 2..=5 {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn when_upstream_fails_for_one_the_next_asks() {
+    fn failed_revalidation_passes_to_the_next_waiting_node() {
         let (mut home, mut out) = (Confirmations::default(), Outbox::default());
         let homes = [node(1)];
         (2..=4).for_each(|asker| home.asked(at(0), node(asker), KEY, 0, &mut out));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_home_is_not_waited_for() {
+    fn silent_coordinator_leads_to_local_revalidation() {
         let (mut asker, mut out) = (Confirmations::default(), Outbox::default());
         let homes = [node(1)];
         asker.confirm(&Scene { now: at(0), own: node(2), homes: &homes }, KEY, Duration::from_secs(1), &mut out);

@@ -94,7 +94,7 @@ mod tests {
     use crate::identity::Incarnation;
 
     #[test]
-    fn only_what_is_news_after_the_first_is_passed_on() {
+    fn only_updates_after_the_first_head_are_gossiped() {
         let (mut heads, mut out, mut random) = (Heads::default(), Outbox::default(), Random::seeded(1));
         let now = Instant::from_micros(1_000_000);
         let node = NodeId([1; 16]);

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_idle_are_asked_before_the_busy_and_the_doubtful_last() {
+    fn idle_peers_rank_first_and_unreachable_peers_last() {
         let mut health = Health::new(OWN);
         assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
         health.unreachable(NOW, NodeId([2; 16]));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_sent_wrong_bytes_is_not_asked_for_a_while() {
+    fn peer_that_sent_corrupt_data_is_temporarily_excluded() {
         let mut health = Health::new(OWN);
         health.answered(NOW, NodeId([1; 16]), Outcome::Wrong);
         health.forget(NOW, NodeId([1; 16]));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn own_requests_weigh() {
+    fn open_requests_lower_the_rank_of_a_peer() {
         let mut health = Health::new(OWN);
         (0..3).for_each(|_| health.asked(NOW, NodeId([1; 16])));
         assert_eq!(order(&health, NOW, &[(1, 0), (2, 40)]), [2, 1]);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_peer_is_left_after_its_hedge_and_comes_back() {
+    fn stalled_peer_is_avoided_until_it_recovers() {
         let mut shop = Shop::new([millis(8), millis(8), millis(8), NEVER]);
         shop.run(Duration::ZERO, MINUTE, millis(10));
         assert!(shop.hedged > 0 && shop.hedged < 30, "only those on their way when it stalled waited: {}", shop.hedged);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn many_askers_do_not_all_ask_the_same() {
+    fn different_nodes_prefer_different_peers_for_the_same_key() {
         let mut shares = [0u32; 4];
         for asker in 0..100u8 {
             let health = Health::new(NodeId::of_public_key(&[asker]));

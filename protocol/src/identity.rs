@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_id_of_a_key_never_changes() {
+    fn node_id_of_a_public_key_is_stable() {
         assert_eq!(format!("{}", NodeId::of_public_key(b"a key")), "a9ed4d31126cab1da1187019ac004e6c");
     }
 

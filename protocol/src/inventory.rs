@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn only_news_is_logged() {
+    fn only_effective_changes_are_logged() {
         let mut inventory = filled(3);
         assert!(!inventory.change(mix(1), true));
         assert!(!inventory.change(mix(9), false));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_of_pages_are_the_sums_in_the_audit() {
+    fn page_checksums_match_audit_checksums() {
         let inventory = filled(5000);
         for page_bits in 0..=8 {
             let shape = Shape { page_bits, buckets: 2048 };
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_make_no_sense_are_refused() {
+    fn invalid_page_requests_are_refused() {
         let inventory = filled(30_000);
         assert_eq!(inventory.page(Shape { page_bits: 0, buckets: 4096 }, 0), None, "too many for one message");
         assert_eq!(inventory.page(Shape { page_bits: 4, buckets: 0 }, 0), None);

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn all_learn_it_once_and_newcomers_what_is_left() {
+    fn backoff_is_announced_once_and_new_peers_get_the_remaining_time() {
         let (mut left_alone, mut out) = (LeftAlone::default(), Outbox::default());
         let node = |number| NodeId([number; 16]);
         let peers = || [node(2), node(3)].into_iter();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_believed_and_bounded() {
+    fn longest_reported_backoff_wins_and_the_table_is_bounded() {
         let mut left_alone = LeftAlone::default();
         left_alone.heard(at(0), UPSTREAM, 30);
         left_alone.heard(at(0), UPSTREAM, 10);

@@ -55,7 +55,7 @@ mod tests {
     /// `no_std` keeps out the standard library. This test also scans the source for APIs that would make runs
     /// nondeterministic, even if a dependency provided them.
     #[test]
-    fn nothing_reaches_for_the_outside() {
+    fn source_uses_no_io_or_nondeterministic_api() {
         let words = ["std::", "Hash", "thread", "println"]
             .map(|word| format!("{word}{}", if word == "Hash" { "Map" } else { "" }));
         let mut files = 0;

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_asked_for_are_forgotten_first() {
+    fn least_requested_keys_are_dropped_first() {
         let mut popularity = Popularity::new(100, HALF_LIFE);
         for key in 0..100u32 {
             popularity.add(seconds(1), key, REQUEST * (key + 1));
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_counters_are_not_all_forgotten() {
+    fn full_table_of_equal_counters_drops_only_some() {
         let mut popularity = Popularity::new(100, HALF_LIFE);
         for key in 0..1000u32 {
             popularity.add(seconds(1), key, REQUEST);

@@ -72,14 +72,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sequence_is_the_published_one() {
+    fn sequence_matches_the_splitmix64_reference() {
         let mut random = Random::seeded(1_234_567);
         assert_eq!(random.next(), 6_457_827_717_110_365_317);
         assert_eq!(random.next(), 3_203_168_211_198_807_973);
     }
 
     #[test]
-    fn picks_are_different_members() {
+    fn picked_elements_are_distinct() {
         let mut random = Random::seeded(7);
         let from: alloc::vec::Vec<u32> = (0..20).collect();
         for count in 0..25 {

@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn all_versions_agree_on_homes() {
+    fn choice_of_coordinator_is_stable_across_versions() {
         let nodes: Vec<_> = (0..10).map(node).collect();
         let homes: Vec<_> = (0..12).map(|k| home(key(k), nodes.iter().copied())).collect();
         let places: Vec<_> =
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deputy_becomes_home_when_the_home_goes() {
+    fn deputy_becomes_coordinator_when_the_coordinator_leaves() {
         let nodes: Vec<_> = (0..10).map(node).collect();
         for k in 0..200 {
             let (first, second) = home_and_deputy(key(k), nodes.iter().copied());
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn homes_are_spread_evenly() {
+    fn coordinators_are_spread_evenly() {
         let nodes: Vec<_> = (0..10).map(node).collect();
         let mut counts = BTreeMap::new();
         for k in 0..10_000 {
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn few_members_are_no_trouble() {
+    fn too_few_members_give_no_coordinator_or_deputy() {
         assert_eq!(home_and_deputy(key(1), []), (None, None));
         assert_eq!(home_and_deputy(key(1), [node(1)]), (Some(node(1)), None));
     }

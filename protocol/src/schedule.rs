@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn things_come_out_in_the_order_of_their_last_times() {
+    fn keys_are_popped_in_order_of_their_latest_due_time() {
         let at = Instant::from_micros;
         let mut schedule = Schedule::default();
         (1..=4u64).for_each(|key| schedule.set(key, Some(at(10 * key))));

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_derived_never_changes() {
+    fn values_derived_from_a_token_are_stable() {
         let token = Token::from_entropy(*b"twenty secret bytes!");
         assert_eq!(token.spelled(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
         assert_eq!(token.site_id().to_string(), "b5f7772ac6c08b6e07cd");
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_apart() {
+    fn each_kind_of_mistake_has_its_own_error() {
         let text = Token::from_entropy([7; SECRET]).spelled();
         assert_eq!(Token::parse(&format!(" {}\n", text.to_uppercase())), Ok(Token([7; SECRET])));
         assert_eq!(Token::parse("xy1abc"), Err(BadToken::Prefix));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn debugging_does_not_betray_the_secret() {
+    fn debug_output_hides_the_secret() {
         let token = Token::from_entropy([9; SECRET]);
         let spelled = token.spelled();
         assert!(!format!("{token:?}").contains(&spelled[3..12]));
@@ -182,7 +182,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_token_is_read_back(secret: [u8; SECRET]) {
+        fn tokens_round_trip_through_text(secret: [u8; SECRET]) {
             let token = Token::from_entropy(secret);
             prop_assert_eq!(Token::parse(&token.spelled()), Ok(token));
         }

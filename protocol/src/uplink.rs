@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_told_once_and_to_newcomers() {
+    fn each_change_is_sent_once_and_repeated_to_new_peers() {
         let (mut uplink, mut out) = (Uplink::default(), Outbox::default());
         let peers = || [node(2), node(3)].into_iter();
         uplink.used(false, peers(), &mut out);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_said_so_and_is_there_counts() {
+    fn only_connected_downloading_peers_are_counted() {
         let mut uplink = Uplink::default();
         assert_eq!(uplink.users(), 1);
         for (number, is_used) in [(2, true), (3, true), (2, true), (4, false)] {

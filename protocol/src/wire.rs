@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_are_read_from_as_few_bytes_as_they_have() {
+    fn header_is_parsed_as_soon_as_it_is_complete() {
         assert_eq!(header(&[]), Ok(None));
         assert_eq!(header(&[7]), Ok(None));
         assert_eq!(header(&[7, 5]), Ok(Some(Header { kind: 7, head: 2, body: 5 })));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_refused_before_they_are_read() {
+    fn oversized_lists_are_refused() {
         let claim = postcard::to_allocvec(&u64::MAX).unwrap();
         assert!(postcard::from_bytes::<Few<u8, 9>>(&claim).is_err());
         let ten = postcard::to_allocvec(&alloc::vec![0u8; 10]).unwrap();
@@ -324,7 +324,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_are_read_back(kind: u8, body in prop::collection::vec(any::<u8>(), 0..300), after: Vec<u8>) {
+        fn frames_round_trip(kind: u8, body in prop::collection::vec(any::<u8>(), 0..300), after: Vec<u8>) {
             let mut bytes = frame(kind, &body);
             bytes.extend_from_slice(&after);
             prop_assert_eq!(split(&bytes), Ok((kind, &body[..], &after[..])));

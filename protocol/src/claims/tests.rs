@@ -20,7 +20,7 @@ fn home_with_claims(askers: impl Iterator<Item = u8>) -> (Claims, Vec<Verdict>) 
 }
 
 #[test]
-fn one_is_granted_and_nobody_feeds_more_than_two() {
+fn one_lease_is_granted_and_no_source_has_more_than_two_followers() {
     let (_, verdicts) = home_with_claims(2..=100);
     assert_eq!(verdicts.iter().filter(|verdict| **verdict == Verdict::Granted).count(), 1);
     for source in 2..=100 {
@@ -32,7 +32,7 @@ fn one_is_granted_and_nobody_feeds_more_than_two() {
 }
 
 #[test]
-fn a_broken_fetcher_is_replaced_by_the_first_who_says_so() {
+fn first_node_to_report_a_failed_fetcher_gets_the_lease() {
     let (mut claims, _) = home_with_claims(2..=9);
     let homes = [node(1)];
     let scene = Scene { now: at(10), own: node(1), homes: &homes };
@@ -41,7 +41,7 @@ fn a_broken_fetcher_is_replaced_by_the_first_who_says_so() {
 }
 
 #[test]
-fn leases_end_without_renewal_and_a_landing_is_remembered() {
+fn renewed_or_finished_download_is_remembered_until_it_expires() {
     let (mut claims, _) = home_with_claims(2..=2);
     let homes = [node(1)];
     let later = Scene { now: at(1900), own: node(1), homes: &homes };
@@ -56,7 +56,7 @@ fn leases_end_without_renewal_and_a_landing_is_remembered() {
 }
 
 #[test]
-fn a_silent_home_is_passed_over_and_then_nobody_is_waited_for() {
+fn silent_coordinator_and_deputy_lead_to_an_unshared_download() {
     let homes = [node(1), node(2), node(3)];
     let (first, second) = home_and_deputy(KEY, homes);
     let own = homes.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
@@ -75,7 +75,7 @@ fn a_silent_home_is_passed_over_and_then_nobody_is_waited_for() {
 }
 
 #[test]
-fn who_was_asleep_itself_waits_for_the_answer_a_little_longer() {
+fn suspended_requester_extends_its_timeout() {
     let homes = [node(1), node(2), node(3)];
     let (first, second) = home_and_deputy(KEY, homes);
     let own = homes.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
@@ -90,7 +90,7 @@ fn who_was_asleep_itself_waits_for_the_answer_a_little_longer() {
 }
 
 #[test]
-fn what_one_node_has_is_passed_on_by_those_who_read_it() {
+fn object_with_one_holder_is_relayed_by_its_readers() {
     let (mut claims, homes, holder) = (Claims::default(), [node(1)], Some(node(2)));
     let scene = Scene { now: at(0), own: node(1), homes: &homes };
     let sources = [3, 4, 5].map(|asker| claims.judge(&scene, node(asker), KEY, None, holder));
@@ -100,7 +100,7 @@ fn what_one_node_has_is_passed_on_by_those_who_read_it() {
 }
 
 #[test]
-fn who_knows_a_holder_reads_there_whatever_the_home_knows() {
+fn requester_reads_from_a_known_holder_despite_a_grant() {
     let homes = [node(1), node(2), node(3)];
     let (first, _) = home_and_deputy(KEY, homes);
     let own = homes.into_iter().find(|node| Some(*node) != first).unwrap();

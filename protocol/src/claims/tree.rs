@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_large_site_nobody_feeds_more_than_two_and_nobody_is_far_from_upstream() {
+    fn large_tree_has_bounded_fanout_and_depth() {
         let tree = with_followers(1000);
         assert!(tree.seats.values().all(|seat| seat.followers <= FOLLOWERS_MAX && seat.depth <= DEPTH_MAX));
         let busy = tree.seats.values().filter(|seat| seat.followers == FOLLOWERS_MAX).count();
@@ -130,7 +130,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nobody_follows_in_a_circle(
+        fn reassigning_sources_never_creates_a_loop(
             count in 2u16..60,
             events in prop::collection::vec((1u16..60, prop::option::of(1u16..60)), 0..200),
         ) {

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_dials_at_once_both_sides_keep_the_same() {
+    fn simultaneous_dials_keep_the_connection_of_the_lower_id() {
         for (first, second, kept) in [(LOW, HIGH, 1), (HIGH, LOW, 2)] {
             let mut peers = Peers::default();
             assert_eq!(connect(&mut peers, at(0), first, 1), Verdict::Take(None));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_connection_takes_the_place_of_an_earlier() {
+    fn later_connection_replaces_the_earlier_one() {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
         assert_eq!(connect(&mut peers, at(10_000), HIGH, 2), Verdict::Take(Some(ConnectionId(1))));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn offenders_are_put_aside_and_may_come_back() {
+    fn repeated_offences_cause_a_temporary_ban() {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
         assert!((0..3).all(|_| !peers.offended(at(0), HIGH)));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_cut_and_complained_of_once_a_second() {
+    fn flood_is_dropped_and_reported_once_per_second() {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
         let answers: alloc::vec::Vec<_> = (0..BUDGET * 2).map(|_| peers.afford(at(1), HIGH, 1)).collect();

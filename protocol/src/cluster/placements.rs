@@ -82,7 +82,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_their_numbers_clients_are_shared_out_evenly_and_keep_their_nodes(
+        fn clients_are_distributed_evenly_and_keep_their_nodes(
             clients in prop::collection::btree_set(any::<u64>(), 1..200),
             count in 1u8..20,
         ) {

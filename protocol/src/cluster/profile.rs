@@ -49,13 +49,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_write_to_a_terminal_or_grow() {
+    fn name_is_stripped_of_control_characters_and_truncated() {
         assert_eq!(Profile::received(b"lab1\x1b[2J\n", 0).name, "lab1[2J");
         assert_eq!(Profile::received(&[0xff; 64], 0).name.len(), 63, "three bytes for each that is no letter");
     }
 
     #[test]
-    fn clients_go_to_the_port_that_was_told() {
+    fn client_address_uses_the_advertised_port() {
         let address: SocketAddr = "192.0.2.1:3142".parse().unwrap();
         assert_eq!(Profile::received(b"", 0).client_address(address).port(), 3142);
         assert_eq!(Profile::received(b"", 8080).client_address(address).port(), 8080);

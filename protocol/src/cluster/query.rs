@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbouring_clients_are_shared_out_evenly() {
+    fn consecutive_client_addresses_are_distributed_evenly() {
         let network = u64::from(u32::from_be_bytes([192, 0, 2, 0]));
         // The clients use every address, every second address, every tenth address, or one address per /24 network.
         for step in [1, 2, 10, 256] {

@@ -56,7 +56,7 @@ fn head(node: NodeId) -> Head {
 }
 
 #[test]
-fn who_says_goodbye_is_not_missing() {
+fn bye_message_is_reported_as_goodbye() {
     let mut cluster = met();
     let bytes = Message::Bye(Incarnation(7)).encode();
     cluster.handle(at(3), Input::Received { from: PEER, bytes });
@@ -64,7 +64,7 @@ fn who_says_goodbye_is_not_missing() {
 }
 
 #[test]
-fn a_lone_node_waits_for_nobody() {
+fn single_node_decides_immediately() {
     let mut cluster = alone();
     cluster.handle(at(0), Input::Claim { key: KEY, broken: None });
     cluster.handle(at(0), Input::Confirm { key: KEY, age: Duration::ZERO });
@@ -75,7 +75,7 @@ fn a_lone_node_waits_for_nobody() {
 }
 
 #[test]
-fn a_young_node_takes_nobodys_word_for_what_another_has() {
+fn new_node_holds_lease_requests_until_each_peer_sends_its_head() {
     let mut cluster = met();
     let other = NodeId([8; 16]);
     let listed = |node| Member {
@@ -105,7 +105,7 @@ fn a_young_node_takes_nobodys_word_for_what_another_has() {
 }
 
 #[test]
-fn what_people_want_to_know_of_a_node_is_known() {
+fn status_shows_name_addresses_and_cache_size_of_a_peer() {
     let mut cluster = met();
     let head = Head { beat: 1, sequence: 3, count: 3, bytes: 7 << 30, ..head(PEER) };
     cluster.handle(at(3), Input::Received { from: PEER, bytes: Message::Heads(GrownFew::of([head])).encode() });
@@ -119,7 +119,7 @@ fn what_people_want_to_know_of_a_node_is_known() {
 }
 
 #[test]
-fn an_idle_node_that_is_a_little_busy_now_and_then_has_no_news() {
+fn small_load_changes_publish_no_head() {
     let mut cluster = alone();
     let mut beat = |seconds: u64, load, room| {
         cluster.handle(at(seconds * 1000), Input::Load { load, room, bytes: 0 });
@@ -133,7 +133,7 @@ fn an_idle_node_that_is_a_little_busy_now_and_then_has_no_news() {
 }
 
 #[test]
-fn a_node_that_drains_tells_so_at_once() {
+fn drain_is_announced_immediately() {
     let mut cluster = met();
     cluster.handle(at(10), Input::Drain(true));
     let told = |cluster: &mut Cluster| {
@@ -157,7 +157,7 @@ fn a_node_that_drains_tells_so_at_once() {
 }
 
 #[test]
-fn a_node_that_has_left_does_nothing_more() {
+fn node_that_has_left_produces_no_output() {
     let mut cluster = met();
     cluster.handle(at(10), Input::Leave);
     assert!(outputs(&mut cluster).iter().any(|output| matches!(output, Output::Send { to: PEER, .. })));
@@ -166,7 +166,7 @@ fn a_node_that_has_left_does_nothing_more() {
 }
 
 #[test]
-fn one_that_does_not_say_hello_is_let_go() {
+fn peer_without_hello_is_disconnected() {
     let mut cluster = alone();
     let connection = ConnectionId(1);
     cluster.handle(at(1), Input::Connected { peer: PEER, connection, address: None, dialled: false });
@@ -177,7 +177,7 @@ fn one_that_does_not_say_hello_is_let_go() {
 }
 
 #[test]
-fn an_address_where_it_meets_itself_is_not_dialled_again() {
+fn own_address_is_not_dialled_again() {
     let mut cluster = alone();
     let address = "192.0.2.1:3142".parse().unwrap();
     cluster.handle(at(0), Input::Discovered { address, peer: None });
@@ -193,7 +193,7 @@ fn an_address_where_it_meets_itself_is_not_dialled_again() {
 }
 
 #[test]
-fn time_that_goes_back_stands_still() {
+fn earlier_time_does_not_move_the_clock_back() {
     let mut cluster = met();
     cluster.handle(at(5000), Input::Tick);
     cluster.handle(at(10), Input::Claim { key: KEY, broken: None });
@@ -218,7 +218,7 @@ fn at_home_at(node: NodeId) -> Key {
 }
 
 #[test]
-fn who_takes_a_copy_tells_the_home_which_sends_others_there_before_gossip_does() {
+fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
     let other = NodeId([8; 16]);
     let mut cluster = met();
     let key = at_home_at(PEER);
@@ -286,7 +286,7 @@ impl Pair {
 }
 
 #[test]
-fn of_two_that_have_something_one_is_to_keep_it() {
+fn exactly_one_of_two_holders_keeps_the_object() {
     let mut pair = Pair::new();
     let spare = |pair: &Pair| [pair.first.is_spare(KEY), pair.second.is_spare(KEY)];
     pair.first.handle(at(pair.now), Input::Stored(KEY));
@@ -305,7 +305,7 @@ fn of_two_that_have_something_one_is_to_keep_it() {
 }
 
 #[test]
-fn what_was_said_before_is_no_news() {
+fn replayed_messages_change_nothing() {
     let mut pair = Pair::new();
     let (peer, third) = (pair.second.own(), NodeId([8; 16]));
     let sources = |pair: &Pair| pair.first.plan(KEY).sources.len();
@@ -340,7 +340,7 @@ fn what_was_said_before_is_no_news() {
 proptest! {
     /// The fourth offence bans the peer, and its later packets are ignored.
     #[test]
-    fn no_bytes_panic_and_who_sends_such_is_put_aside(packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 1..40)) {
+    fn arbitrary_bytes_do_not_panic_and_the_fourth_offence_bans_the_peer(packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 1..40)) {
         let mut cluster = met();
         for (number, bytes) in packets.into_iter().enumerate() {
             cluster.handle(at(10 + number as u64), Input::Received { from: PEER, bytes });
@@ -354,7 +354,7 @@ proptest! {
 
     /// A member sends well-framed messages with arbitrary bodies in arbitrary order.
     #[test]
-    fn no_messages_panic(kinds in prop::collection::vec((1u8..26, prop::collection::vec(any::<u8>(), 0..80)), 1..60)) {
+    fn arbitrary_message_bodies_do_not_panic(kinds in prop::collection::vec((1u8..26, prop::collection::vec(any::<u8>(), 0..80)), 1..60)) {
         let mut cluster = met();
         for (number, (kind, body)) in kinds.into_iter().enumerate() {
             let bytes = crate::wire::frame(kind, &body);

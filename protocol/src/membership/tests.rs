@@ -61,7 +61,7 @@ impl Site {
 }
 
 #[test]
-fn those_who_meet_one_become_members_of_all() {
+fn nodes_that_know_one_seed_discover_all_members() {
     let mut site = Site::new(10);
     site.run(Duration::from_secs(5));
     assert_eq!(site.live(), [9; 10]);
@@ -70,7 +70,7 @@ fn those_who_meet_one_become_members_of_all() {
 }
 
 #[test]
-fn an_idle_membership_costs_little() {
+fn idle_membership_uses_little_bandwidth() {
     let mut site = Site::new(10);
     site.run(Duration::from_secs(10));
     site.bytes = 0;
@@ -80,7 +80,7 @@ fn an_idle_membership_costs_little() {
 }
 
 #[test]
-fn the_dead_are_found_out_and_come_back() {
+fn isolated_node_is_declared_dead_and_rejoins() {
     let mut site = Site::new(10);
     site.run(Duration::from_secs(5));
     site.cut.insert(3);
@@ -99,7 +99,7 @@ fn the_dead_are_found_out_and_come_back() {
 }
 
 #[test]
-fn a_short_sleep_costs_nobody_the_membership() {
+fn short_suspension_removes_no_member() {
     let mut site = Site::new(5);
     site.run(Duration::from_secs(5));
     let (asleep, from) = (site.nodes.swap_remove(4), site.now);
@@ -115,7 +115,7 @@ fn a_short_sleep_costs_nobody_the_membership() {
 
 /// Reports of dead incarnations, whether of this node or another, must not create members.
 #[test]
-fn the_dead_do_not_rise_by_renaming() {
+fn new_incarnation_of_a_dead_node_stays_dead() {
     let mut node = Membership::new(contact(0, 5), Random::seeded(1));
     for other in [0, 1] {
         for life in [2, 3, 4] {
@@ -140,7 +140,7 @@ fn the_dead_do_not_rise_by_renaming() {
 }
 
 #[test]
-fn lists_of_liars_are_bounded() {
+fn oversized_member_list_is_truncated() {
     let mut node = Membership::new(contact(0, 1), Random::seeded(1));
     let lies = (0..10_000u32).map(|number| {
         let mut id = [7; 16];
@@ -154,13 +154,13 @@ fn lists_of_liars_are_bounded() {
 
 proptest::proptest! {
     #[test]
-    fn no_packet_panics(packet in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
+    fn arbitrary_packets_do_not_panic(packet in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
         let mut node = Membership::new(contact(0, 1), Random::seeded(1));
         let _ = node.receive(Instant::default(), NodeId([1; 16]), &packet);
     }
 
     #[test]
-    fn damaged_packets_do_no_harm(at: proptest::sample::Index, to: u8) {
+    fn corrupted_packets_do_not_panic(at: proptest::sample::Index, to: u8) {
         let (mut one, mut other) = (Membership::new(contact(0, 1), Random::seeded(1)), Membership::new(contact(1, 1), Random::seeded(2)));
         one.met(Instant::default(), contact(1, 1));
         let mut packets = vec![];
@@ -176,7 +176,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn who_begins_a_new_life_as_the_net_is_cut_finds_out() {
+fn partition_during_an_incarnation_change_is_detected() {
     let mut site = Site::new(3);
     site.run(Duration::from_secs(5));
     site.cut.insert(0);

@@ -115,7 +115,7 @@ fn spelled(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_bytes_of_every_kind_are_for_ever() {
+fn encoding_of_every_kind_matches_the_golden_file() {
     let golden = include_str!("golden.txt");
     let now: String = examples().iter().map(|message| format!("{}\n", spelled(&message.encode()))).collect();
     assert_eq!(now, golden, "nodes of other versions would not understand this");
@@ -123,7 +123,7 @@ fn the_bytes_of_every_kind_are_for_ever() {
 
 /// Older nodes send these messages without the appended fields.
 #[test]
-fn the_bytes_of_before_are_still_understood() {
+fn messages_without_appended_fields_are_decoded() {
     let bare = Head { bytes: 0, ..HEAD };
     let expected: Vec<Message> =
         examples()
@@ -155,7 +155,7 @@ fn the_bytes_of_before_are_still_understood() {
 }
 
 #[test]
-fn every_kind_is_read_back_and_has_an_example() {
+fn every_kind_has_an_example_that_round_trips() {
     let examples = examples();
     let kinds: Vec<u8> = KINDS.iter().map(|(kind, _)| *kind).collect();
     assert_eq!(examples.iter().map(Message::kind).collect::<Vec<_>>(), kinds);
@@ -179,7 +179,7 @@ fn unknown_kinds_and_appended_fields_are_skipped() {
 }
 
 #[test]
-fn the_longest_of_each_kind_fits_its_bound() {
+fn longest_message_of_each_kind_fits_its_limit() {
     let v6: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
     let head = Head {
         node: NODE,
@@ -275,7 +275,7 @@ fn the_longest_of_each_kind_fits_its_bound() {
 }
 
 #[test]
-fn a_head_that_claims_more_than_its_kind_may_have_is_refused_by_itself() {
+fn header_with_oversized_length_is_refused() {
     for (kind, bound) in KINDS {
         let header = |body| Message::header(&wire::frame_head(*kind, body));
         assert!(header(*bound).unwrap().is_some_and(|header| header.body == *bound));
@@ -291,7 +291,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn no_body_panics_any_kind(kind in 0u8..30, body in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bodies_do_not_panic(kind in 0u8..30, body in prop::collection::vec(any::<u8>(), 0..200)) {
         let bytes = frame(kind, &body);
         if let Ok((Some(message), _)) = Message::decode(&bytes) {
             // Encoding a decoded message and decoding it again gives the same message.
@@ -301,7 +301,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_messages_do_no_harm(which in 0usize..25, at: prop::sample::Index, to: u8, cut: prop::sample::Index) {
+    fn corrupted_messages_do_not_panic(which in 0usize..25, at: prop::sample::Index, to: u8, cut: prop::sample::Index) {
         let mut bytes = examples()[which].encode();
         let place = at.index(bytes.len());
         bytes[place] = to;
@@ -310,7 +310,7 @@ proptest! {
     }
 
     #[test]
-    fn claims_of_length_are_refused_before_memory_is_set_aside(kind in 1u8..23, claim in 1u64<<20..u64::MAX) {
+    fn huge_list_lengths_are_refused_before_allocation(kind in 1u8..23, claim in 1u64<<20..u64::MAX) {
         let mut body = postcard::to_allocvec(&claim).unwrap();
         body.extend_from_slice(&[0; 32]);
         if [2, 3, 4, 13, 18, 21].contains(&kind) {

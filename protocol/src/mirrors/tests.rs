@@ -98,7 +98,7 @@ fn a_mirror_follows_its_owner() {
 }
 
 #[test]
-fn a_mirror_far_behind_begins_anew() {
+fn mirror_behind_the_log_is_fetched_again() {
     let mut pair = Pair::new(2);
     pair.add(10);
     pair.settle();
@@ -145,7 +145,7 @@ fn an_audit_finds_and_repairs_a_damaged_page() {
 }
 
 #[test]
-fn what_does_not_fit_is_not_mirrored() {
+fn inventory_over_the_memory_limit_is_not_mirrored() {
     let mut pair = Pair::new(5);
     pair.mirrors.bytes_max = 1000;
     pair.add(5_000);
@@ -155,7 +155,7 @@ fn what_does_not_fit_is_not_mirrored() {
 }
 
 #[test]
-fn nobody_is_waited_for_who_has_nothing_or_is_away() {
+fn empty_or_disconnected_peer_sets_no_deadline() {
     let mut pair = Pair::new(7);
     assert_eq!(pair.settle(), 0);
     assert_eq!(pair.mirrors.deadline(), None, "nothing to ask, ever");
@@ -169,7 +169,7 @@ fn nobody_is_waited_for_who_has_nothing_or_is_away() {
 }
 
 #[test]
-fn answers_to_no_question_are_ignored() {
+fn unsolicited_responses_are_ignored() {
     let mut pair = Pair::new(6);
     pair.add(10);
     pair.settle();

@@ -37,7 +37,7 @@ fn ask(request: u32, number: u8, bytes: Range<u64>) -> Action {
 }
 
 #[test]
-fn one_peer_that_is_quick_is_enough() {
+fn fast_peer_serves_the_whole_object() {
     let mut machine = Sources::new(Some(0..MIB), sources(3));
     assert_eq!(all(&mut machine, at(0)), [ask(0, 0, 0..MIB)]);
     for group in 0..MIB / GROUP {
@@ -50,7 +50,7 @@ fn one_peer_that_is_quick_is_enough() {
 }
 
 #[test]
-fn of_a_slow_one_another_takes_the_second_half() {
+fn second_peer_takes_half_of_a_slow_request() {
     let mut machine = Sources::new(Some(5..100 * MIB), sources(3));
     assert_eq!(all(&mut machine, at(0)), [ask(0, 0, 5..100 * MIB)]);
     machine.arrived(at(100), RequestId(0), 5..GROUP);
@@ -64,7 +64,7 @@ fn of_a_slow_one_another_takes_the_second_half() {
 }
 
 #[test]
-fn of_a_silent_one_the_next_sends_the_same_and_who_speaks_first_goes_on() {
+fn stalled_request_is_hedged_and_the_first_to_deliver_wins() {
     for first_speaks in [true, false] {
         let mut machine = Sources::new(Some(0..MIB), sources(2));
         all(&mut machine, at(0));
@@ -80,7 +80,7 @@ fn of_a_silent_one_the_next_sends_the_same_and_who_speaks_first_goes_on() {
 }
 
 #[test]
-fn the_last_group_does_not_wait_for_one_that_crawls() {
+fn slow_last_group_is_requested_from_another_peer() {
     let mut machine = Sources::new(Some(0..GROUP), sources(2));
     all(&mut machine, at(0));
     for step in 1..3u64 {
@@ -97,7 +97,7 @@ fn the_last_group_does_not_wait_for_one_that_crawls() {
 }
 
 #[test]
-fn when_one_fails_the_next_goes_on_where_it_was_until_none_is_left() {
+fn failed_request_resumes_on_the_next_peer_until_none_is_left() {
     let mut machine = Sources::new(Some(0..MIB), sources(2));
     all(&mut machine, at(0));
     machine.arrived(at(10), RequestId(0), 0..3 * GROUP);
@@ -111,7 +111,7 @@ fn when_one_fails_the_next_goes_on_where_it_was_until_none_is_left() {
 }
 
 #[test]
-fn parts_are_asked_for_one_after_the_other() {
+fn disjoint_ranges_are_requested_sequentially() {
     let parts = [0..GROUP, 4 * GROUP..5 * GROUP];
     let mut machine = Sources::new(parts.clone(), sources(2));
     assert_eq!(all(&mut machine, at(0)), [ask(0, 0, parts[0].clone())]);
@@ -121,7 +121,7 @@ fn parts_are_asked_for_one_after_the_other() {
 }
 
 #[test]
-fn what_comes_from_elsewhere_is_left_out() {
+fn bytes_obtained_elsewhere_are_not_requested() {
     let mut machine = Sources::new(Some(0..100 * GROUP), sources(1));
     assert_eq!(all(&mut machine, at(0)), [ask(0, 0, 0..100 * GROUP)]);
     machine.elsewhere(&(10 * GROUP..50 * GROUP));
@@ -138,7 +138,7 @@ fn what_comes_from_elsewhere_is_left_out() {
 }
 
 #[test]
-fn one_that_has_it_later_helps() {
+fn source_added_later_helps_a_slow_request() {
     let mut machine = Sources::new(Some(0..100 * MIB), sources(1));
     all(&mut machine, at(0));
     machine.arrived(at(100), RequestId(0), 0..GROUP);
@@ -235,7 +235,7 @@ fn steady(bytes: u64) -> Conduct {
 }
 
 #[test]
-fn several_slow_ones_are_nearly_as_quick_as_their_sum() {
+fn slow_peers_together_approach_their_combined_rate() {
     let alone = run(&[steady(10_000)], 100 * MIB);
     let four = run(&[steady(10_000), steady(10_000), steady(10_000), steady(10_000)], 100 * MIB);
     assert!(four.took < alone.took * 3 / 10, "{} ms, alone {} ms", four.took, alone.took);
@@ -246,7 +246,7 @@ fn several_slow_ones_are_nearly_as_quick_as_their_sum() {
 }
 
 #[test]
-fn a_silent_one_costs_no_more_than_the_time_to_notice() {
+fn stalled_peer_costs_only_the_hedge_delay() {
     let silent = Conduct { silence: 50..u64::MAX, ..steady(100_000) };
     let ran = run(&[silent, steady(100_000)], 20 * MIB);
     assert!(ran.took <= 20 * MIB / 100_000 + 200 + 5, "{} ms", ran.took);
@@ -265,7 +265,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn everything_arrives_while_anybody_sends(conducts in prop::collection::vec(conduct(), 1..7), size in 1..8 * MIB, sound: bool) {
+    fn download_completes_if_one_peer_is_healthy(conducts in prop::collection::vec(conduct(), 1..7), size in 1..8 * MIB, sound: bool) {
         let mut conducts = conducts;
         if sound {
             conducts.push(steady(1000));

@@ -47,7 +47,7 @@ fn answers() -> Vec<Answer> {
 }
 
 #[test]
-fn the_bytes_are_for_ever() {
+fn encoding_matches_the_golden_bytes() {
     let (sevens, eights) = ("07".repeat(32), "08".repeat(32));
     let key = hex(b"key for examples");
     let described = "c801010465746167032231220101020309090903613a62";
@@ -67,7 +67,7 @@ fn the_bytes_are_for_ever() {
 }
 
 #[test]
-fn what_is_said_is_understood_also_with_fields_of_later_versions() {
+fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
     assert_eq!(Get::decode(&get().encode()), Ok(Some(get())));
     for answer in answers() {
         let bytes = answer.encode().unwrap();
@@ -93,7 +93,7 @@ fn a_piece_can_be_sent_without_a_copy() {
 }
 
 #[test]
-fn what_is_beyond_its_bound_is_refused() {
+fn values_over_their_limits_are_refused() {
     assert_eq!(Get::decode(&frame(GET, &[0; GET_MAX + 1])), Err(WireError::TooLong));
     assert_eq!(Answer::decode(&frame(kind::FINISHED, &[0; HEAD_MAX + 1])), Err(WireError::TooLong));
     assert_eq!(Answer::Piece(vec![0; PIECE_MAX + 1]).encode(), Err(WireError::TooLong));
@@ -143,7 +143,7 @@ proptest! {
 }
 
 #[test]
-fn no_spans_mean_all() {
+fn empty_span_list_selects_all_groups() {
     let one = |groups: Range<u64>| -> Vec<_> { core::iter::once(groups).collect() };
     assert_eq!(groups_of(&[], 0), []);
     assert_eq!(groups_of(&[], 1), one(0..1));
