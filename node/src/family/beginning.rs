@@ -1,15 +1,15 @@
-//! Tells by its first bytes whether a body can be the file that a URL names. `Content-Type` is not reliable: servers mislabel files, and captive portals
-//! mislabel their pages.
+//! Checks from its first bytes whether a response body can be the requested file. `Content-Type` is unreliable, because
+//! servers mislabel files and captive portals mislabel their login pages.
 
 use super::place::Place;
 use super::{Beginning, Family};
 use crate::content::Url;
 
-/// First bytes of files that belong to no family.
+/// Magic numbers of file types that are not specific to a package family.
 const BEGINNINGS: [Beginning; 10] = [
     (&[".gz"], &[b"\x1f\x8b"]),
     (&[".xz"], &[b"\xfd7zXZ\0"]),
-    // A frame, or one that is to be skipped.
+    // A zstd file starts with a regular frame or a skippable frame.
     (&[".zst"], &[b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18", b"\x5d\x2a\x4d\x18"]),
     (&[".bz2"], &[b"BZh"]),
     (&[".zck"], &[b"\0ZCK1", b"\0ZHR1"]),
@@ -20,24 +20,24 @@ const BEGINNINGS: [Beginning; 10] = [
     (&[".xml"], &[b"<", b"\n<", b"\r\n<", b"\xef\xbb\xbf<"]),
 ];
 
-/// Tags of which one begins a web page.
+/// The tags that identify the start of an HTML page.
 const TAGS: [&str; 9] = ["<!doctype html", "<html", "<head", "<body", "<title", "<meta", "<script", "<style", "<h1"];
 
-/// Can a body that begins with `first` be the file at this URL? A few bytes tell most files; a web page may begin with some hundred bytes of
-/// comments.
+/// Returns whether a body that starts with `first` can be the file at `url`. A few bytes are enough for most file
+/// types, but an HTML page can start with several hundred bytes of comments.
 pub fn can_be(url: &Url, first: &[u8]) -> bool {
     let place = Place::of(url);
-    // A signature begins with itself.
+    // Only the last extension counts, so a signature such as `a.pkg.tar.zst.sig` is not expected to be zstd data.
     let all = Family::ALL.iter().flat_map(|family| family.rules().beginnings()).chain(&BEGINNINGS);
     let forms = all.into_iter().find(|(endings, _)| endings.iter().any(|ending| place.name.ends_with(ending)));
     let begins = |form: &&[u8]| first.iter().zip(form.iter()).all(|(came, due)| came == due);
     forms.is_none_or(|(_, forms)| forms.iter().any(begins)) && !is_page(first)
 }
 
-/// Is it HTML, of either form?
+/// Returns whether `first` is the start of an HTML or XHTML page.
 pub fn is_page(first: &[u8]) -> bool {
     let mut rest = first.strip_prefix(b"\xef\xbb\xbf").unwrap_or(first).trim_ascii_start();
-    // The XML declaration, and remarks.
+    // Skip the XML declaration and any comments.
     for (begin, end) in [(&b"<?"[..], &b"?>"[..]), (b"<!--", b"-->")].iter().cycle().take(16) {
         if rest.starts_with(begin)
             && let Some(at) = rest.windows(end.len()).position(|window| window == *end)
@@ -47,7 +47,7 @@ pub fn is_page(first: &[u8]) -> bool {
     }
     let begins = |tag: &&str| {
         let (name, next) = (rest.get(..tag.len()), rest.get(tag.len()));
-        // `<meta` also begins a metalink.
+        // The tag name must end here, or `<meta` would also match `<metalink`.
         name.is_some_and(|name| name.eq_ignore_ascii_case(tag.as_bytes()))
             && next.is_some_and(|next| !next.is_ascii_alphanumeric())
     };

@@ -1,24 +1,24 @@
-//! Name and architecture of a package, by the name of its file: `libfoo:amd64`. They stay the same from one version to the next, so they tell which
-//! packages are popular. They never identify a file.
+//! Derives a package's name and architecture, such as `libfoo:amd64`, from its file name. The result is the same for
+//! all versions, so it is used to track which packages are popular. It never identifies a file.
 
 use super::Family;
 use super::place::Place;
 use crate::content::Url;
 
-/// Name and architecture of the package at a URL; `None` if it is no package.
+/// Returns `NAME:ARCH` for the package at `url`, or `None` if `url` is not a package.
 pub fn called(url: &Url) -> Option<String> {
     let place = Place::of(url);
     by_file_name(&place.parent, &place.name)
 }
 
-/// The same for a path, as the lists of a repository write it.
+/// Returns `NAME:ARCH` for a path from a package index, or `None` if the path is not a package.
 pub fn called_by_path(path: &str) -> Option<String> {
     let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
     by_file_name(folder.rsplit('/').next().unwrap_or_default(), name)
 }
 
-/// Does the name of a package's file say which version it is? Those of `app_amd64.deb`, `chrome_current_amd64.deb` and
-/// `release-latest-9.noarch.rpm` do not, and stay while their content changes.
+/// Returns whether a package's file name includes its version. Files such as `app_amd64.deb`,
+/// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes.
 pub fn has_version(url: &Url) -> bool {
     let file = Place::of(url).name;
     let of_family = Family::ALL.iter().find_map(|family| family.rules().has_version(&file));
@@ -38,7 +38,7 @@ pub(super) fn begins_with_digit(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// Without so many last parts, which hyphens separate.
+/// Removes the last `parts` hyphen-separated components from `text`. Returns `None` if it has too few.
 pub(super) fn without_last(text: &str, parts: usize) -> Option<&str> {
     (0..parts).try_fold(text, |text, _| Some(text.rsplit_once('-')?.0))
 }

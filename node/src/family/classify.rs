@@ -1,6 +1,9 @@
-//! Classification of URLs: class, family and the digest that one may carry. The families' own forms stand in their folders. A form is exact,
-//! and a name that the web uses, too, counts only in the folder where the family has it: what is taken for ours by mistake is answered from the
-//! store and without the client's own fields.
+//! Classifies URLs by content class and package family, and extracts any digest from the file name. Each family defines
+//! its URL patterns in its own module.
+//!
+//! The patterns are strict, and a file name that ordinary websites also use matches only in the directory where the
+//! family has it. A URL mistaken for repository content would be served from the cache, ignoring the client's own
+//! request headers.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,58 +14,60 @@ use crate::telemetry::Subject;
 
 pub(super) type Found = Option<(Class, Option<Digest>)>;
 
-/// A file that machines are installed with: a kernel, an image, a part of a netboot tree.
+/// A file used to install an operating system, such as a kernel, a disk image or part of a netboot tree.
 pub(super) struct Installer {
-    /// The name of the list that has its digest, and how many folders above it that stands.
+    /// The name of the checksum file that covers this file, and how many directory levels higher it is.
     pub(super) list: Option<(&'static str, usize)>,
 }
 
-/// How the content under a URL behaves over time.
+/// The kind of content at a URL, which determines whether it can change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Class {
-    /// A package (or its detached signature, delta or source archive): practically never changes under its name.
+    /// A package, or its detached signature, delta or source archive. The content at such a URL almost never changes.
     Package,
-    /// Metadata named by its own digest (`by-hash/SHA256/…`, `repodata/<sha256>-primary.xml.gz`): never changes.
+    /// Metadata whose name contains its digest (`by-hash/SHA256/…`, `repodata/<sha256>-primary.xml.gz`). It never
+    /// changes.
     ImmutableMetadata,
-    /// Metadata under a fixed name (`repomd.xml`, `InRelease`, `*.db`, `APKINDEX.tar.gz`, metalinks, mirror lists).
+    /// Metadata that is updated under a fixed name (`repomd.xml`, `InRelease`, `*.db`, `APKINDEX.tar.gz`, metalinks,
+    /// mirror lists).
     MutableMetadata,
-    /// No package manager's.
+    /// Any content that is not part of a package repository.
     Other,
 }
 
-/// The result of `classify`: what a name says.
+/// The information that `classify` derives from a URL alone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Classified {
     pub class: Class,
-    /// `None` for `Class::Other`, and for images of whichever family.
+    /// The package family. `None` for `Class::Other` and for images that are not specific to a family.
     pub family: Option<Family>,
-    /// The digest that the name itself promises.
+    /// The expected digest, if the URL contains one.
     pub digest: Option<Digest>,
-    /// Machines are installed with it. Its name says nothing of its content, and firmware and boot loaders ask for it without having
-    /// read any list.
+    /// Whether the file is used to install an operating system. Its name does not identify its content, and firmware
+    /// and boot loaders request it without reading any metadata first.
     pub is_installer: bool,
 }
 
-/// The content that is to be had under a URL.
+/// The content that a request for a URL is expected to return.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted {
     pub class: Class,
     pub which: Which,
 }
 
-/// Which of the contents that a URL may have is wanted.
+/// Selects which version of a URL's content is acceptable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Which {
-    /// This very one: its name or the repository's metadata says so.
+    /// Only content with this checksum, which comes from the URL or from repository metadata.
     This(Promise),
-    /// The current content. Only upstream can say which that is.
+    /// The current version, which only upstream can determine.
     Current,
-    /// Any: it never changes under its name.
+    /// Any cached copy, because the content at this URL never changes.
     Unchanging,
 }
 
 impl Classified {
-    /// Returns what is wanted by the name alone.
+    /// Returns the expected content based on the URL alone, without consulting repository metadata.
     pub fn wanted(&self) -> Wanted {
         let which = match &self.digest {
             Some(digest) => Which::This(Promise { digest: digest.clone(), size: None }),
@@ -72,34 +77,35 @@ impl Classified {
         Wanted { class: self.class, which }
     }
 
-    /// May the repository's metadata know better than the name which digest it has?
+    /// Returns whether a digest in the file name may be wrong, in which case repository metadata takes precedence.
     pub fn may_be_misnamed(&self) -> bool {
         self.family.is_some_and(|family| !family.rules().has_true_digests_in_names())
     }
 }
 
 impl Wanted {
-    /// The same, with what the repository's metadata says of it.
+    /// Restricts the expected content to a checksum from repository metadata.
     pub fn promised(self, promise: &Promise) -> Self {
         Self { which: Which::This(promise.clone()), ..self }
     }
 
-    /// Returns the key under which it is looked for, fetched and shared: the content itself where it is known, else its URL.
+    /// Returns the key used to look up, fetch and share the file. It is derived from the digest if a strong one is
+    /// known, and otherwise from the URL.
     pub fn key(&self, url: &Url) -> KeyHash {
         self.digest().and_then(Digest::content_key).unwrap_or_else(|| url.key_hash())
     }
 
-    /// The digest that it must have, if that is known.
+    /// Returns the expected digest, if it is known.
     pub fn digest(&self) -> Option<&Digest> {
         self.promise().map(|promise| &promise.digest)
     }
 
-    /// Its length in bytes, if the repository's metadata says so.
+    /// Returns the expected size in bytes, if repository metadata provides it.
     pub fn size(&self) -> Option<u64> {
         self.promise()?.size
     }
 
-    /// May the content change while the name stays, so that only upstream can say whether a stored one is current?
+    /// Returns whether the content at the URL can change, so that a cached copy may need revalidation with upstream.
     pub fn may_change(&self) -> bool {
         self.class == Class::MutableMetadata || self.which == Which::Current
     }
@@ -113,7 +119,7 @@ impl Wanted {
 }
 
 impl Class {
-    /// Is it a package manager's?
+    /// Returns whether this is repository content: a package or metadata.
     pub fn is_ours(self) -> bool {
         self != Self::Other
     }
@@ -130,7 +136,7 @@ impl From<Class> for Subject {
     }
 }
 
-/// Classifies a URL.
+/// Determines the content class, package family and embedded digest of `url`.
 pub fn classify(url: &Url) -> Classified {
     let place = Place::of(url);
     let found = match asks_about_the_file(&place) {
@@ -148,24 +154,25 @@ pub fn classify(url: &Url) -> Classified {
     Classified { class, family, digest: None, is_installer }
 }
 
-/// Is this the URL of a list of digests, such as `SHA256SUMS`?
+/// Returns whether `url` is a checksum file such as `SHA256SUMS`.
 pub fn lists_digests(url: &Url) -> bool {
     images::is_list(&Place::of(url))
 }
 
-/// The list that has the digest of an installer's file, if its tree has one.
+/// Returns the URL of the checksum file that covers the installer file at `url`, if its installation tree has one.
 pub fn digest_list(url: &Url) -> Option<Url> {
     let (name, above) = installer(&Place::of(url))?.1.list?;
     let folder = url.as_str().rsplitn(above + 2, '/').last()?;
     Url::parse(&format!("{folder}/{name}")).ok()
 }
 
-/// A URL with a query is made for one client.
+/// Recognises installer files. URLs with a query string are excluded, because they are usually specific to one client.
 fn installer(place: &Place<'_>) -> Option<(Option<Family>, Installer)> {
     if place.parameters().next().is_some() || place.name.is_empty() || images::is_list(place) {
         return None;
     }
-    // The last is asked first: the form of RPM's, a `boot/x86_64` anywhere, fits trees of others, too.
+    // Try the families in reverse, so that RPM comes last. Its pattern, `boot/x86_64` anywhere in the path, also
+    // matches other families' trees.
     let of_family = Family::ALL
         .iter()
         .rev()
@@ -173,7 +180,8 @@ fn installer(place: &Place<'_>) -> Option<(Option<Family>, Installer)> {
     of_family.or_else(|| Some((None, images::installs(place)?)))
 }
 
-/// `a.rpm?mirrorlist`: a redirector is asked where the file is, in a form that the client's own fields choose.
+/// Detects URLs such as `a.rpm?mirrorlist`, which request information about the file from a redirector. The format of
+/// the response depends on the client's request headers.
 fn asks_about_the_file(place: &Place<'_>) -> bool {
     place.parameters().any(|parameter| {
         let questions =
@@ -182,7 +190,8 @@ fn asks_about_the_file(place: &Place<'_>) -> bool {
     })
 }
 
-/// Returns the URL under which it is cached. Upstream is sent what the client sent.
+/// Returns the URL under which a response is cached, without parameters that do not affect the content. Upstream still
+/// receives the original URL.
 pub fn cache_key(url: &Url) -> Url {
     let Some(query) = url.query() else { return url.clone() };
     let place = Place::of(url);
@@ -195,12 +204,12 @@ pub fn cache_key(url: &Url) -> Url {
     url.with_path_and_query(&format!("{}{question}{}", url.path(), kept.join("&"))).unwrap_or_else(|_| url.clone())
 }
 
-/// The name without its ending; `None` when it has another one, or nothing else.
+/// Strips `ending` from `name`. Returns `None` if `name` has a different ending or nothing would remain.
 pub(super) fn before<'n>(name: &'n str, ending: &str) -> Option<&'n str> {
     name.strip_suffix(ending).filter(|stem| !stem.is_empty())
 }
 
-/// Not empty, and of letters, digits and these characters only.
+/// Returns whether `text` is non-empty and contains only ASCII letters, digits and the characters in `and`.
 pub(super) fn is_word(text: &str, and: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || and.contains(c))
 }

@@ -1,4 +1,4 @@
-//! Listings: the content of roots of repositories, whichever family's they are.
+//! The parsed form of top-level metadata, shared by all package families.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,35 +6,36 @@ use std::io;
 use super::package::{Promise, bad};
 use crate::content::{Algorithm, Digest};
 
-/// Files that one root may name; Ubuntu's have some ten thousand.
+/// Maximum number of files that top-level metadata may list. Ubuntu lists about ten thousand.
 pub(crate) const FILES_MAX: usize = 200_000;
 
-/// The content of a root.
+/// The parsed content of a top-level metadata file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// When this generation was made, in seconds since 1970, as the repository says.
+    /// When this version was published according to the repository, in seconds since the Unix epoch.
     pub made: Option<u64>,
-    /// All files that it names, by their paths below the folder.
+    /// The expected checksums of all listed files, keyed by relative path.
     pub files: BTreeMap<String, Promise>,
-    /// Those that list packages. One list in several compressions stands here several times.
+    /// The paths of the package indexes. An index appears once for each of its compression formats.
     pub lists: Vec<String>,
-    /// The root itself, where it lists packages.
+    /// The digest of the top-level metadata file, if that file is itself the package index.
     pub own: Option<Digest>,
-    /// The parts of `repomd.xml` by their types, which stay when the names of the files change; of `Release` the names stay.
+    /// Maps each data type in `repomd.xml` to its path. Types stay the same between versions while file names change.
+    /// Empty for `Release`, whose file names are stable.
     pub parts: BTreeMap<String, String>,
-    /// Other digests of lists, with the one in [`Self::files`].
+    /// Maps a package index's digests in other algorithms to its digest in [`Self::files`].
     pub same: BTreeMap<Digest, Digest>,
-    /// Files can also be had by their digests (`Acquire-By-Hash`).
+    /// Whether files can also be downloaded by digest (`Acquire-By-Hash`).
     pub by_hash: bool,
 }
 
 impl Listing {
-    /// Digests of all lists of packages.
+    /// Returns the digests of all package indexes.
     pub fn digests(&self) -> impl Iterator<Item = &Digest> {
         self.lists.iter().filter_map(|path| Some(&self.files.get(path)?.digest)).chain(&self.own)
     }
 
-    /// Returns the paths of a file with this digest, below the folder.
+    /// Returns all relative paths of the file with `digest`, including its `by-hash` path if the repository has one.
     pub(crate) fn paths_of<'l>(&'l self, digest: &'l Digest) -> impl Iterator<Item = String> + 'l {
         let named = self.files.iter().filter(move |(_, promise)| promise.digest == *digest).map(|(path, _)| path);
         named.flat_map(move |path| {
@@ -42,7 +43,7 @@ impl Listing {
         })
     }
 
-    /// The file of this generation that takes the place of another's.
+    /// Returns the path of the file in this generation that replaces `path` in the generation `other`.
     pub fn counterpart<'l>(&'l self, other: &Self, path: &'l str) -> Option<&'l str> {
         match other.parts.iter().find(|(_, part)| *part == path) {
             Some((kind, _)) => self.parts.get(kind).map(String::as_str),
@@ -50,10 +51,10 @@ impl Listing {
         }
     }
 
-    /// Adds a file.
+    /// Adds a file. `is_list` marks it as a package index.
     ///
     /// # Errors
-    /// There are more than any repository has.
+    /// Fails if the listing already has `FILES_MAX` files.
     pub(super) fn add(&mut self, path: String, promise: Promise, is_list: bool) -> io::Result<()> {
         if self.files.len() >= FILES_MAX {
             return Err(bad("it names more files than any repository has"));
@@ -66,7 +67,7 @@ impl Listing {
     }
 }
 
-/// Returns the path of the same file by its digest: in `by-hash` beside it, where a mirror has that.
+/// Returns the `by-hash` path under which a mirror can offer the file at `path`.
 pub fn by_hash(path: &str, digest: &Digest) -> String {
     let folder = path.rfind('/').map_or("", |at| &path[..=at]);
     let algorithm = match digest.algorithm() {
@@ -76,23 +77,24 @@ pub fn by_hash(path: &str, digest: &Digest) -> String {
     format!("{folder}by-hash/{algorithm}/{}", digest.hex())
 }
 
-/// The folders that a root is about: URLs without a slash at the end.
+/// The directories that a top-level metadata file describes, as URLs without a trailing slash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Below<'u> {
-    /// The folder of the files that it names.
+    /// The directory that the listed files are relative to.
     pub files: &'u str,
-    /// The folder of the packages.
+    /// The directory that package paths are relative to.
     pub packages: &'u str,
 }
 
 impl<'u> Below<'u> {
-    /// Everything lies below this folder.
+    /// Uses the same directory for both the listed files and the packages.
     pub(crate) fn all(folder: &'u str) -> Self {
         Self { files: folder, packages: folder }
     }
 }
 
-/// Returns the signed part of a text that carries its signature (RFC 9580 section 7); all of any other.
+/// Returns the text of a cleartext-signed message (RFC 9580 section 7), or the whole input if it is not signed. The
+/// signature is not verified.
 pub(crate) fn signed_text(bytes: &[u8]) -> io::Result<&[u8]> {
     let bytes = bytes.trim_ascii_start();
     if !bytes.starts_with(b"-----BEGIN PGP SIGNED MESSAGE-----") {
@@ -108,7 +110,8 @@ pub(crate) fn signed_text(bytes: &[u8]) -> io::Result<&[u8]> {
     bytes.get(start..end).ok_or_else(|| bad("the signature is not whole"))
 }
 
-/// The first folder that is a number: `41`, `v3.20`, `9-stream`.
+/// Returns the first directory name that looks like a release number, such as `41`, `v3.20` or `9-stream`, up to any
+/// hyphen.
 pub(super) fn numbered(folders: &[&str]) -> Option<String> {
     let is_number = |text: &String| {
         let digits = text.strip_prefix('v').unwrap_or(text);
@@ -117,7 +120,7 @@ pub(super) fn numbered(folders: &[&str]) -> Option<String> {
     folders.iter().map(|folder| stem(folder)).find(is_number)
 }
 
-/// A folder's name without what follows a hyphen.
+/// Returns a directory name up to its first hyphen.
 pub(super) fn stem(folder: &str) -> String {
     folder.split('-').next().unwrap_or_default().to_owned()
 }

@@ -1,4 +1,4 @@
-//! A package as the lists of all families describe it.
+//! The description of a package that the indexes of all families are parsed into.
 
 use std::io;
 
@@ -6,52 +6,52 @@ use serde::{Deserialize, Serialize};
 
 use crate::content::{Algorithm, Digest};
 
-/// Longest name, version, path or other single value in bytes.
+/// Maximum length of a name, version, path or other single value, in bytes.
 pub(crate) const VALUE_MAX: usize = 4096;
 
-/// Leads to the folder above.
+/// The path component for the parent directory.
 pub(crate) const ABOVE: &str = "../";
 
-/// Folders that a path leads up at most.
+/// Maximum number of leading `../` components in a package path.
 const ABOVE_MAX: usize = 16;
 
-/// Digest and size that a file must have, according to its repository.
+/// The digest and size that a file must have according to its repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promise {
     pub digest: Digest,
-    /// Bytes; lists of digests have no lengths.
+    /// The size in bytes. `None` if the source, such as a checksum file, does not give sizes.
     pub size: Option<u64>,
 }
 
-/// One file of a list. A source package is several of them.
+/// One file in a package index. A source package has an entry for each of its files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Package {
-    /// Its path below the repository's base, as the list writes it.
+    /// The path relative to the repository's base URL, as given in the index.
     pub path: String,
     pub name: String,
-    /// With epoch and release, as the family writes it.
+    /// The full version, including epoch and release, in the family's own syntax.
     pub version: String,
     pub arch: String,
-    /// Bytes.
+    /// The file size in bytes.
     pub size: u64,
-    /// Alpine's have none.
+    /// The digest of the file. Alpine's indexes do not provide one.
     pub digest: Option<Digest>,
     pub relations: Relations,
 }
 
 impl Package {
-    /// Returns the promise about the file, if the list says enough of it.
+    /// Returns the expected checksum and size, or `None` if the index has no digest for the file.
     pub fn promise(&self) -> Option<Promise> {
         self.digest.clone().map(|digest| Promise { digest, size: Some(self.size) })
     }
 }
 
-/// The relations of a package, as its family writes them.
+/// A package's relationships as unparsed text in the family's own syntax.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Relations {
     pub provides: String,
     pub needs: String,
-    /// Packages that package managers fetch with it unless they are told not to.
+    /// Optional dependencies that package managers install by default.
     pub recommends: String,
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn bad(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
-/// A path that stays below its base, in its shortest form: `./a//b` is `a/b`.
+/// Normalises a path, so that `./a//b` becomes `a/b`. Fails if it is empty or contains `..` or control characters.
 pub(super) fn checked_path(path: &str) -> io::Result<String> {
     let short = shortest(path);
     if short.is_empty() || short.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
@@ -68,7 +68,7 @@ pub(super) fn checked_path(path: &str) -> io::Result<String> {
     Ok(short)
 }
 
-/// The same for a package, which may lie in a folder above the base: so do all of Amazon Linux.
+/// Works like `checked_path`, but allows leading `../` components. All of Amazon Linux's packages have such paths.
 pub(super) fn checked_package_path(path: &str) -> io::Result<String> {
     let short = shortest(path);
     let below = short.trim_start_matches(ABOVE);
@@ -79,7 +79,7 @@ pub(super) fn checked_package_path(path: &str) -> io::Result<String> {
     }
 }
 
-/// A path without empty parts and dots.
+/// Removes empty and `.` components from a path.
 pub(crate) fn shortest(path: &str) -> String {
     let parts = path.split('/').filter(|part| !part.is_empty() && *part != ".");
     parts.collect::<Vec<_>>().join("/")
@@ -92,7 +92,7 @@ pub(super) fn checked(value: &str) -> io::Result<&str> {
     }
 }
 
-/// As createrepo names them; `sha` is SHA-1.
+/// Parses an algorithm name as createrepo spells it. `sha` means SHA-1.
 pub(super) fn algorithm(name: &str) -> Option<Algorithm> {
     Some(match name {
         "md5" => Algorithm::Md5,

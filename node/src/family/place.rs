@@ -1,17 +1,18 @@
-//! The form of a URL's path and query, as the families look at it.
+//! Splits a URL's path and query into the parts that the package families match against.
 
 use std::borrow::Cow;
 
 use crate::content::Url;
 
-/// The last segments of a path, percent-decoded for the comparison only: the key keeps what the client sent.
+/// The last segments of a URL's path. They are percent-decoded only for matching: the cache key keeps the client's
+/// spelling.
 #[derive(Debug)]
 pub(super) struct Place<'a> {
-    /// Empty when the path ends with a slash.
+    /// The file name. Empty if the path ends with a slash.
     pub(super) name: Cow<'a, str>,
     pub(super) parent: Cow<'a, str>,
     pub(super) grandparent: Cow<'a, str>,
-    /// The path before the name, as it was sent.
+    /// The directory part of the path, exactly as the client sent it.
     folders: &'a str,
     query: &'a str,
 }
@@ -24,36 +25,36 @@ impl<'a> Place<'a> {
         Self { name: decoded(name), parent, grandparent, folders, query: url.query().unwrap_or_default() }
     }
 
-    /// Another name in the same folder.
+    /// Returns the location of a file called `name` in the same directory.
     pub(super) fn named<'n>(&'n self, name: &'n str) -> Place<'n> {
         let (parent, grandparent) = (Cow::Borrowed(&*self.parent), Cow::Borrowed(&*self.grandparent));
         Place { name: name.into(), parent, grandparent, ..*self }
     }
 
-    /// All of it, with its name decoded.
+    /// Returns the full path, with only the file name percent-decoded.
     pub(super) fn path(&self) -> String {
         format!("{}/{}", self.folders, self.name)
     }
 
-    /// The folders on the way to the name, from the root.
+    /// Returns the directory names in the path, outermost first.
     pub(super) fn folders(&self) -> impl Iterator<Item = &'a str> {
         self.folders.split('/').skip(1)
     }
 
-    /// The query's parameters with their values, if they have any.
+    /// Returns the query parameters as names with optional values.
     pub(super) fn parameters(&self) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
         let parts = self.query.split('&').filter(|part| !part.is_empty());
         parts.map(|part| part.split_once('=').map_or((part, None), |(name, value)| (name, Some(value))))
     }
 
-    /// Is there a parameter of this name that has a value?
+    /// Returns whether the query has `parameter` with a non-empty value.
     pub(super) fn gives(&self, parameter: &str) -> bool {
         self.parameters().any(|(name, value)| name == parameter && value.is_some_and(|value| !value.is_empty()))
     }
 }
 
-/// Percent-decoded where that is visible ASCII; anything else stays as it is. So does `%2F`: it is a character of its
-/// segment and separates nothing (RFC 3986 2.2).
+/// Decodes percent escapes of visible ASCII characters and leaves all others unchanged. `%2F` also stays encoded,
+/// because it is part of its segment and not a separator (RFC 3986 2.2).
 fn decoded(segment: &str) -> Cow<'_, str> {
     if !segment.contains('%') {
         return segment.into();

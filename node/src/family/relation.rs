@@ -1,5 +1,5 @@
-//! Dependencies of packages, in one form for all families. Pure. Reading is lenient: what makes no sense is ignored, because it only decides what to
-//! fetch ahead.
+//! A representation of package dependencies that all families share. Parsing is lenient and ignores invalid entries,
+//! because dependencies only determine what is prefetched.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::fmt;
 
 use super::Metadata;
 
-/// How a version is compared with a bound.
+/// The operator in a version constraint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Comparison {
     Less,
@@ -15,7 +15,7 @@ pub enum Comparison {
     Equal,
     AtLeast,
     Greater,
-    /// The bound and what follows it: Alpine's `~`.
+    /// The version must start with the bound. This is Alpine's `~` operator.
     BeginsWith,
 }
 
@@ -32,7 +32,7 @@ impl Comparison {
         })
     }
 
-    /// As people write it; deb's `<<` is `<` here.
+    /// Returns the operator's conventional symbol. Debian's `<<` is shown as `<`.
     pub const fn sign(self) -> &'static str {
         match self {
             Self::Less => "<",
@@ -44,7 +44,7 @@ impl Comparison {
         }
     }
 
-    /// Does a version with this order to the bound meet it?
+    /// Returns whether a version satisfies this operator, where `order` is the result of comparing it with the bound.
     pub(super) fn fits(self, order: Ordering) -> bool {
         match self {
             Self::Less => order.is_lt(),
@@ -56,14 +56,14 @@ impl Comparison {
     }
 }
 
-/// Something that a package provides besides its name: a virtual package, a library, a command, a file.
+/// Something that a package provides besides its own name, such as a virtual package, library, command or file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Provided<'t> {
     pub name: &'t str,
     pub version: Option<&'t str>,
 }
 
-/// A package, or something provided, by its name, in a version within all bounds.
+/// A requirement for a package or provided name whose version satisfies all of `bounds`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Relation<'t> {
     pub name: &'t str,
@@ -71,7 +71,8 @@ pub struct Relation<'t> {
 }
 
 impl Relation<'_> {
-    /// Do these, all of one package, meet it? Each bound may be met by another of them.
+    /// Returns whether the names that one package provides satisfy this requirement. Each bound can be satisfied by a
+    /// different entry.
     pub fn is_met<'p>(&self, by: &dyn Metadata, provided: impl Iterator<Item = Provided<'p>> + Clone) -> bool {
         let mut named = provided.filter(|provided| provided.name == self.name);
         match &self.bounds[..] {
@@ -83,11 +84,11 @@ impl Relation<'_> {
     }
 }
 
-/// Alternatives, the preferred one first.
+/// A dependency that any one of several alternatives satisfies. The preferred alternative comes first.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Need<'t> {
     pub any_of: Vec<Relation<'t>>,
-    /// The package works without it.
+    /// Whether the package also works without this dependency.
     pub is_optional: bool,
 }
 
@@ -110,7 +111,8 @@ impl fmt::Display for Need<'_> {
     }
 }
 
-/// Reads dependencies as a family writes them. Bounds of one name become one relation, which a single package has to meet.
+/// Parses dependencies in a family's syntax. Bounds on the same name are merged into one relation, which a single
+/// package must satisfy.
 pub fn needs<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Need<'t>> {
     let mut first: BTreeMap<&str, usize> = BTreeMap::new();
     let mut joined: Vec<Need<'_>> = Vec::new();
@@ -127,7 +129,7 @@ pub fn needs<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Need<'t>> {
     joined
 }
 
-/// Reads what a package provides, as a family writes it. Only exact versions count.
+/// Parses the names that a package provides, in a family's syntax. Only exact (`=`) versions are kept.
 pub fn provided<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Provided<'t>> {
     let exact = |relation: &Relation<'t>| {
         relation.bounds.iter().find(|(comparison, _)| *comparison == Comparison::Equal).map(|(_, version)| *version)
@@ -135,7 +137,7 @@ pub fn provided<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Provided<'t>> {
     of.provided(text).iter().map(|relation| Provided { name: relation.name, version: exact(relation) }).collect()
 }
 
-/// `NAME`, `NAME>=VERSION`; Alpine also has `NAME@REPOSITORY` and, with `><`, check sums.
+/// Parses `NAME` or `NAME>=VERSION` without spaces. Alpine's `@REPOSITORY` suffixes and `><` checksums are ignored.
 pub(super) fn joined_relation(text: &str) -> Option<Relation<'_>> {
     let text = text.trim();
     let is_sign = |c: char| matches!(c, '<' | '=' | '>' | '~');
@@ -158,7 +160,7 @@ mod tests {
         family.metadata().unwrap()
     }
 
-    /// Needs as people read them; optional ones with a question mark.
+    /// Parses dependencies and formats them as text, with a question mark after optional ones.
     fn shown(of: &dyn Metadata, text: &str) -> Vec<String> {
         let show = |need: &Need<'_>| format!("{need}{}", if need.is_optional { "?" } else { "" });
         needs(of, text).iter().map(show).collect()

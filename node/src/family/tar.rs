@@ -1,24 +1,24 @@
-//! Archives (tar(5): ustar, with the long names of pax and GNU), read as streams.
+//! A streaming reader for tar archives (tar(5)). It supports ustar and the long file names of pax and GNU.
 
 use std::io::{self, BufRead, Read};
 
 const BLOCK: usize = 512;
 
-/// Longest path of a file, and longest header of pax, in bytes.
+/// Maximum length of a GNU long file name, in bytes. `PAX_MAX` is the limit for a pax header.
 const PATH_MAX: usize = 4096;
 const PAX_MAX: u64 = 64 * 1024;
 
-/// Calls `each` for every regular file with its path and its content, of which it may leave some or all. Blocks of zeros are passed
-/// over wherever they stand: one archive may follow another.
+/// Calls `each` with the path and content of every regular file. `each` does not have to read the content. Zero blocks
+/// are skipped wherever they occur, so that concatenated archives work.
 ///
 /// # Errors
-/// It is no archive, it is cut, or `each` fails.
+/// Fails if the input is not a tar archive or is truncated, or if `each` fails.
 pub(crate) fn files(
     mut input: impl BufRead,
     mut each: impl FnMut(&str, &mut dyn BufRead) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut is_archive = false;
-    // The extended headers for the next file.
+    // Extended headers apply to the next file in the archive.
     let mut next = Extended::default();
     while let Some(block) = block(&mut input)? {
         if block.iter().all(|b| *b == 0) {
@@ -39,7 +39,7 @@ pub(crate) fn files(
             }
             b'x' => next.read_pax(&read_short(&mut content, PAX_MAX)?),
             b'L' => next.path = Some(text(&read_short(&mut content, PATH_MAX as u64)?)),
-            // Of all files to come, or of a link or a folder: nothing that is wanted.
+            // Global pax headers and GNU long link targets are not needed.
             b'g' | b'K' => {}
             _ => next = Extended::default(),
         }
@@ -55,7 +55,7 @@ pub(crate) fn files(
     if is_archive { Ok(()) } else { Err(bad("it is no archive")) }
 }
 
-/// Values in headers of pax and GNU that replace those of the next one.
+/// Values from pax or GNU extended headers that override the next file's header.
 #[derive(Default)]
 struct Extended {
     path: Option<String>,
@@ -63,7 +63,7 @@ struct Extended {
 }
 
 impl Extended {
-    /// `LENGTH KEY=VALUE\n`, where the length is that of the whole.
+    /// Parses pax records of the form `LENGTH KEY=VALUE\n`, where `LENGTH` covers the whole record.
     fn read_pax(&mut self, mut records: &[u8]) {
         while let Some(space) = records.iter().position(|b| *b == b' ') {
             let length = std::str::from_utf8(&records[..space]).ok().and_then(|digits| digits.parse::<usize>().ok());
@@ -90,7 +90,7 @@ struct Header {
 
 impl Header {
     fn of(block: &[u8; BLOCK]) -> io::Result<Self> {
-        // As if the sum itself were spaces.
+        // The checksum is calculated with the checksum field itself treated as spaces.
         let sum: u64 =
             block.iter().enumerate().map(|(i, b)| if (148..156).contains(&i) { 32 } else { u64::from(*b) }).sum();
         if number(&block[148..156]) != Some(sum) {
@@ -104,7 +104,7 @@ impl Header {
     }
 }
 
-/// The next block; nothing at the end.
+/// Reads the next block. Returns `None` at the end of the input.
 fn block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK]>> {
     let mut block = Vec::with_capacity(BLOCK);
     input.take(BLOCK as u64).read_to_end(&mut block)?;
@@ -123,13 +123,13 @@ fn read_short(content: &mut impl Read, most: u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Up to the first zero.
+/// Decodes a NUL-terminated string.
 fn text(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
-/// Octal digits, or, where these would not do, GNU's big-endian number.
+/// Parses a numeric field, which is either octal or, for large values, in GNU's big-endian binary format.
 fn number(field: &[u8]) -> Option<u64> {
     if let [0x80, rest @ ..] = field {
         let (high, low) = rest.split_at(rest.len().checked_sub(8)?);
@@ -150,7 +150,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// One file as it stands in an archive, `kind` being the type of its header.
+    /// Builds one tar entry. `kind` is the type flag in its header.
     pub(crate) fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
         let mut header = vec![0; BLOCK];
         header[..path.len()].copy_from_slice(path.as_bytes());
@@ -165,7 +165,7 @@ pub(crate) mod tests {
         [&header[..], content, &padding].concat()
     }
 
-    /// An archive of these files.
+    /// Builds a tar archive from pairs of a path and its content.
     pub(crate) fn archive(files: &[(&str, &str)]) -> Vec<u8> {
         let mut archive: Vec<u8> = files.iter().flat_map(|(path, text)| entry(path, b'0', text.as_bytes())).collect();
         archive.resize(archive.len() + 2 * BLOCK, 0);

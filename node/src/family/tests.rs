@@ -5,7 +5,7 @@ use Family::*;
 
 const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// URLs with what they name.
+/// Returns sample URLs with their expected classes.
 pub(crate) fn real_urls() -> Vec<(Url, Class)> {
     let sha = |path: &str| path.replace("{sha}", SHA256).replace("{sha32}", &SHA256[..32]);
     let url = |path: &str| Url::parse(&format!("http://example.org{}", sha(path))).unwrap();
@@ -64,7 +64,7 @@ const REAL: &[(&str, Class, Option<Family>, bool)] = &[
     ("/.db", Other, None, false),
     ("/%zz%1", Other, None, false),
     ("/%+1/%\u{e9}", Other, None, false),
-    // Lists of mirrors.
+    // Mirror lists.
     ("/mirrorlist/9/baseos", MutableMetadata, Some(Rpm), false),
     ("/mirrorlist/10-kitten/appstream?countme=1", MutableMetadata, Some(Rpm), false),
     ("/?release=7&arch=x86_64&repo=os", MutableMetadata, Some(Rpm), false),
@@ -89,7 +89,7 @@ const REAL: &[(&str, Class, Option<Family>, bool)] = &[
     ("/suse/media.1/products.key", MutableMetadata, Some(Rpm), false),
     ("/api/content", Other, None, false),
     ("/social/media", Other, None, false),
-    // A slash that is part of a segment.
+    // A percent-encoded slash does not separate path segments.
     ("/a/repodata%2Frepomd.xml", Other, None, false),
     ("/a/repodata%2frepomd.xml", Other, None, false),
     ("/dists%2Fbookworm/main/Contents-amd64.gz", Other, None, false),
@@ -119,7 +119,7 @@ const REAL: &[(&str, Class, Option<Family>, bool)] = &[
     ("/debian/pool/main/g/gcc-12/gcc-12_12.2.0-14+b1.diff.gz", Package, Some(Deb), false),
     ("/debian/pool/main/n/node-a/node-a_1.0%2b~cs1.orig-types.tar.gz.asc", Package, Some(Deb), false),
     ("/repo/google-stable_current_amd64.deb", Package, Some(Deb), false),
-    // The web has such names as well.
+    // Ordinary websites use similar names, which must not match.
     ("/icons-32.png", Other, None, false),
     ("/icons-64x64.tar.gz", Other, None, false),
     ("/img/dep11/icons-32.png", Other, None, false),

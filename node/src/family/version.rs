@@ -1,9 +1,10 @@
-//! Common parts of the orders of versions. Each order is total, so that "the newest" means something whatever a repository says. Where a
-//! family's own program is not that strict with versions that nobody should write, its file names the difference.
+//! Shared code for comparing versions. Every family's ordering is total, so the newest version is well defined for any
+//! input. Where a package manager's own ordering of malformed versions is not total, the family's module documents the
+//! difference.
 
 use std::cmp::Ordering;
 
-/// `EPOCH:VERSION-RELEASE`, of which the first and the last may be missing.
+/// A version of the form `EPOCH:VERSION-RELEASE`, in which the epoch and release are optional.
 pub(super) struct Evr<'v> {
     epoch: &'v [u8],
     version: &'v [u8],
@@ -22,23 +23,24 @@ impl<'v> Evr<'v> {
         Self { epoch: epoch.as_bytes(), version: version.as_bytes(), release: release.map(str::as_bytes) }
     }
 
-    /// By the family's order of each `part`; a missing release is older than any.
+    /// Compares the epoch, version and release with the family's `part` function. A missing release sorts before any
+    /// release.
     pub(super) fn order(&self, other: &Self, part: fn(&[u8], &[u8]) -> Ordering) -> Ordering {
         self.order_but_missing_release(other, part).then_with(|| self.release.is_some().cmp(&other.release.is_some()))
     }
 
-    /// As [`Self::order`], but where only one of them has a release the rest decides, as it does when a package needs `foo = 1.2` and `foo`
-    /// has the version `1.2-3`.
+    /// Works like [`Self::order`], but ignores the release if only one side has it. This lets version `1.2-3` satisfy
+    /// the dependency `foo = 1.2`.
     pub(super) fn order_but_missing_release(&self, other: &Self, part: fn(&[u8], &[u8]) -> Ordering) -> Ordering {
         let release = || self.release.zip(other.release).map_or(Ordering::Equal, |(a, b)| part(a, b));
         part(self.epoch, other.epoch).then_with(|| part(self.version, other.version)).then_with(release)
     }
 }
 
-/// Digits of any length by their value.
+/// A string of digits of any length that is compared by numeric value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Number<'v> {
-    /// Without the zeros that lead.
+    /// The number of digits, excluding leading zeros.
     length: usize,
     digits: &'v [u8],
 }
@@ -50,7 +52,7 @@ impl<'v> Number<'v> {
     }
 }
 
-/// Takes from the front what fits.
+/// Removes and returns the longest prefix of `text` whose bytes all satisfy `fits`.
 pub(super) fn take<'v>(text: &mut &'v [u8], fits: impl Fn(&u8) -> bool) -> &'v [u8] {
     let (taken, rest) = text.split_at(text.iter().take_while(|b| fits(b)).count());
     *text = rest;
@@ -65,7 +67,7 @@ pub(super) mod tests {
     use crate::family::Family;
     use crate::family::relation::Comparison;
 
-    /// Each is older than the next; those of one group are equal.
+    /// Asserts that versions within a group are equal and that the groups are in ascending order.
     pub(in crate::family) fn ascending(order: fn(&str, &str) -> Ordering, groups: &[&[&str]]) {
         for (i, group) in groups.iter().enumerate() {
             for (j, other) in groups.iter().enumerate() {

@@ -1,11 +1,11 @@
-//! Common parts of all readers of XML.
+//! Helper functions shared by the XML parsers.
 
 use std::io;
 
 use quick_xml::XmlVersion::Explicit1_0;
 use quick_xml::events::{BytesRef, BytesStart};
 
-/// The value of an attribute, if the element has it.
+/// Returns the unescaped value of an attribute, or `None` if the element does not have it.
 pub(crate) fn attribute(element: &BytesStart<'_>, name: &str) -> io::Result<Option<String>> {
     let bad = |error: String| io::Error::new(io::ErrorKind::InvalidData, error);
     let found = element.try_get_attribute(name).map_err(|e| bad(e.to_string()))?;
@@ -13,7 +13,7 @@ pub(crate) fn attribute(element: &BytesStart<'_>, name: &str) -> io::Result<Opti
     Ok(value.map_err(|e| bad(e.to_string()))?.map(|value| value.into_owned()))
 }
 
-/// The text that an entity stands for, where XML knows it of itself.
+/// Resolves a character reference or a predefined XML entity. Any other entity is an error.
 pub(crate) fn entity(name: &BytesRef<'_>) -> io::Result<String> {
     let unknown = || io::Error::new(io::ErrorKind::InvalidData, format!("the entity &{};", &**name));
     match name.resolve_char_ref() {

@@ -1,14 +1,14 @@
-//! Alpine's `APKINDEX.tar.gz`: an archive with a signature, then one with the list. A package is lines `K:value`, up to an empty line
-//! (apk-v2(5)).
+//! Parses Alpine's `APKINDEX.tar.gz`, which is a signature archive followed by an archive with the package index. Each
+//! package is a block of `K:value` lines that ends with an empty line (apk-v2(5)).
 //!
-//! `C` is the digest of a part of the package and no promise of the whole: nothing here has a digest.
+//! The `C` field is the digest of only a part of the package, so this index provides no checksum for the whole file.
 
 use std::io::{self, BufRead, Read};
 
 use crate::family::package::{Package, Relations, VALUE_MAX, bad, checked, checked_path};
 use crate::family::tar;
 
-/// Longest line in bytes; some packages provide thousands of commands.
+/// Maximum line length in bytes. Lines can be long, because some packages provide thousands of commands.
 const LINE_MAX: usize = 1024 * 1024;
 
 pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
@@ -23,7 +23,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
     if is_index { Ok(()) } else { Err(bad("it is no APKINDEX")) }
 }
 
-/// A package as far as it has been read.
+/// The fields of a package that have been parsed so far.
 #[derive(Default)]
 struct Partial {
     name: String,
@@ -43,7 +43,7 @@ fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<
         if read == LINE_MAX {
             return Err(bad(format!("line {number} has no end")));
         }
-        // Descriptions may be in any encoding.
+        // Decode lossily, because descriptions can be in any encoding.
         let text = String::from_utf8_lossy(line.trim_ascii_end());
         match (&*text, text.split_once(':')) {
             ("", _) => {
@@ -77,7 +77,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Nothing between two empty lines, and of a package that makes no sense.
+    /// Returns the finished package, or `None` if the block is empty or lacks a valid file name or size.
     fn finish(self) -> io::Result<Option<Package>> {
         if self.name.is_empty() && self.version.is_empty() {
             return Ok(None);
@@ -96,7 +96,7 @@ mod tests {
     use crate::family::tar::tests::{archive, entry};
 
     fn listed(index: &str) -> io::Result<Vec<Package>> {
-        // The signature is an archive without an end.
+        // In a real index, the signature archive has no end-of-archive marker.
         let signature = entry(".SIGN.RSA.example.rsa.pub", b'0', b"signature");
         let bytes = [signature, archive(&[("DESCRIPTION", "v3.20"), ("APKINDEX", index)])].concat();
         let mut packages = Vec::new();

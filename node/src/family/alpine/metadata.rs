@@ -1,4 +1,5 @@
-//! Repositories whose `APKINDEX.tar.gz` is root and list in one.
+//! Metadata rules for Alpine repositories, where `APKINDEX.tar.gz` is both the top-level metadata and the package
+//! index.
 
 use std::cmp::Ordering;
 use std::io::{self, BufRead};
@@ -46,7 +47,8 @@ impl Metadata for Alpine {
         version::is_within(version, comparison, bound)
     }
 
-    /// Between spaces, `a>=1 so:libc.musl-x86_64.so.1 !b`; the last is what must not be there.
+    /// Parses space-separated dependencies such as `a>=1 so:libc.musl-x86_64.so.1 !b`. Conflicts, marked `!`, are
+    /// skipped.
     fn needs<'t>(&self, text: &'t str) -> Vec<Need<'t>> {
         let wanted = text.split_ascii_whitespace().filter(|word| !word.starts_with('!'));
         wanted.filter_map(joined_relation).map(Need::from).collect()

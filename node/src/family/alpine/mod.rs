@@ -1,4 +1,4 @@
-//! Alpine Linux: apk.
+//! The Alpine Linux package family, used by apk.
 
 mod apkindex;
 mod metadata;
@@ -41,7 +41,7 @@ impl Rules for Alpine {
         file.ends_with(".apk").then(|| has_digit(file))
     }
 
-    /// The second form is that of apk 3.
+    /// Packages start with the gzip magic number, or with `ADB` in the apk 3 format.
     fn beginnings(&self) -> &'static [Beginning] {
         &[(&[".apk"], &[b"\x1f\x8b", b"ADB"]), (&[".adb"], &[b"ADB"])]
     }
@@ -52,7 +52,8 @@ impl Rules for Alpine {
 }
 
 impl Distribution for Alpine {
-    /// `releases/x86_64/netboot-3.20.3/vmlinuz-lts`, and the modules that its kernel looks for.
+    /// Recognises netboot files such as `releases/x86_64/netboot-3.20.3/vmlinuz-lts`, and the `modloop-*` kernel module
+    /// images.
     fn installs(&self, place: &Place<'_>) -> Option<Installer> {
         let is_tree = |three: &[&str]| three[0] == "releases" && is_arch(three[1]) && is_netboot(three[2]);
         let is_netboot = place.folders().collect::<Vec<_>>().windows(3).any(is_tree);
@@ -64,7 +65,7 @@ impl Distribution for Alpine {
         None
     }
 
-    /// `ARCH/NAME-VERSION-rRELEASE.apk`
+    /// Extracts the name and architecture from `ARCH/NAME-VERSION-rRELEASE.apk`.
     fn called<'f>(&self, folder: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         Some((without_last(file.strip_suffix(".apk")?, 2)?, folder))
     }

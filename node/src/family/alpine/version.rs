@@ -1,4 +1,4 @@
-//! Alpine's order of versions.
+//! Compares Alpine package versions.
 
 use std::cmp::Ordering;
 
@@ -9,7 +9,8 @@ pub(super) fn order(a: &str, b: &str) -> Ordering {
     tokens(a.as_bytes()).cmp(tokens(b.as_bytes()))
 }
 
-/// `~` asks for versions that begin with the bound, component by component.
+/// Returns whether `version` satisfies the bound. The `~` operator matches versions that start with the bound's
+/// components.
 pub(super) fn is_within(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_some_and(|version| match comparison {
         Comparison::BeginsWith => {
@@ -20,11 +21,11 @@ pub(super) fn is_within(version: Option<&str>, comparison: Comparison, bound: &s
     })
 }
 
-/// The parts that are compared one by one, the least first.
+/// A component of a version. The variants are declared in sort order, oldest first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Token<'v> {
     PreRelease(usize),
-    /// No version; what follows is not looked at.
+    /// The text is not a valid version from here on, and the rest is ignored.
     Invalid,
     End,
     Revision(Number<'v>),
@@ -36,7 +37,7 @@ enum Token<'v> {
     First(Number<'v>),
 }
 
-/// A component after a dot: with a leading zero it is a decimal fraction.
+/// A numeric component after a dot. If it has a leading zero, it is compared as a decimal fraction.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Digits<'v> {
     Fraction(&'v [u8]),
@@ -46,7 +47,7 @@ enum Digits<'v> {
 const PRE_RELEASES: [&[u8]; 4] = [b"alpha", b"beta", b"pre", b"rc"];
 const POST_RELEASES: [&[u8]; 5] = [b"cvs", b"svn", b"git", b"hg", b"p"];
 
-/// Components of Alpine's versions stand in this order.
+/// The kinds of component in the order in which they must appear in a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Start,
@@ -59,7 +60,7 @@ enum Stage {
     Done,
 }
 
-/// `apk_version_compare` of apk 3: `1.2.3a_rc1_p2~0123abc-r4`.
+/// Splits a version such as `1.2.3a_rc1_p2~0123abc-r4` into components, following `apk_version_compare` in apk 3.
 fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
     let mut stage = Stage::Start;
     std::iter::from_fn(move || {
@@ -71,7 +72,7 @@ fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
     })
 }
 
-/// The next component with the stage that it begins; nothing where no version goes on like this.
+/// Parses the next component and returns it with the new stage. Returns `None` if the text is not valid at this stage.
 fn token<'v>(text: &mut &'v [u8], stage: Stage) -> Option<(Token<'v>, Stage)> {
     let first = text.first().copied();
     let mut rest = text.get(1..).unwrap_or_default();

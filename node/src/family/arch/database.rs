@@ -1,6 +1,7 @@
-//! Arch's databases, `NAME.db`: an archive with a folder for each package, in it `desc` (repo-add(8)).
+//! Parses pacman databases. `NAME.db` is a tar archive with one directory per package, each containing a `desc` file
+//! (repo-add(8)).
 //!
-//! A field is a line `%NAME%`, then its values, a line each, up to an empty line.
+//! A field in `desc` starts with a `%NAME%` line, has one value per line, and ends with an empty line.
 
 use std::io::{self, BufRead, Read};
 
@@ -8,7 +9,7 @@ use crate::content::{Algorithm, Digest};
 use crate::family::package::{Package, Relations, bad, checked, checked_path};
 use crate::family::tar;
 
-/// Longest description of one package, in bytes.
+/// Maximum size of one package's `desc` file, in bytes.
 const DESC_MAX: u64 = 1024 * 1024;
 
 pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
@@ -22,7 +23,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
         if bytes.len() as u64 > DESC_MAX {
             return Err(bad(format!("{path:?} is longer than any description")));
         }
-        // Packagers' names may be in any encoding.
+        // Decode lossily, because packager names can be in any encoding.
         match package(&String::from_utf8_lossy(&bytes)).map_err(|e| bad(format!("{path:?}: {e}")))? {
             Some(package) => each(package),
             None => Ok(()),
@@ -30,7 +31,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
     })
 }
 
-/// Nothing where there is no file.
+/// Parses a `desc` file. Returns `None` if it has no valid file name or size.
 fn package(desc: &str) -> io::Result<Option<Package>> {
     let field = |name: &str| {
         let mut lines = desc.lines().map(str::trim_end);
@@ -42,7 +43,7 @@ fn package(desc: &str) -> io::Result<Option<Package>> {
     if path.is_empty() {
         return Ok(None);
     }
-    // One that makes no sense costs no other.
+    // Skip an invalid entry instead of rejecting the whole database.
     let (Ok(size), Ok(path)) = (value("%CSIZE%")?.parse(), checked_path(path)) else { return Ok(None) };
     let digest = Digest::from_hex(Algorithm::Sha256, value("%SHA256SUM%")?);
     Ok(Some(Package {

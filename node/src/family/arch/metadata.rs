@@ -1,4 +1,4 @@
-//! Repositories whose `NAME.db` is root and list in one.
+//! Metadata rules for Arch repositories, where `NAME.db` is both the top-level metadata and the package index.
 
 use std::cmp::Ordering;
 use std::io::{self, BufRead};
@@ -46,7 +46,7 @@ impl Metadata for Arch {
         version::is_within(version, comparison, bound)
     }
 
-    /// One a line, `a>=1`.
+    /// Parses one dependency per line, such as `a>=1`.
     fn needs<'t>(&self, text: &'t str) -> Vec<Need<'t>> {
         text.lines().filter_map(joined_relation).map(Need::from).collect()
     }

@@ -1,4 +1,4 @@
-//! Arch Linux: pacman.
+//! The Arch Linux package family, used by pacman.
 
 mod database;
 mod metadata;
@@ -32,7 +32,7 @@ const CLIENTS: [Client; 1] = [Client {
 impl Rules for Arch {
     fn classify(&self, place: &Place<'_>) -> Found {
         let name = place.name.strip_suffix(".sig").unwrap_or(&place.name);
-        // Endings that makepkg can write (makepkg.conf(5), PKGEXT and DBEXT).
+        // These are the compression suffixes that makepkg can produce (makepkg.conf(5), PKGEXT and DBEXT).
         let stem = ["", ".gz", ".bz2", ".xz", ".zst", ".lrz", ".lzo", ".Z", ".lz4", ".lz"]
             .iter()
             .find_map(|kind| before(name, kind)?.strip_suffix(".tar"));
@@ -61,7 +61,7 @@ impl Rules for Arch {
 }
 
 impl Distribution for Arch {
-    /// Recognises the files of a medium made by `archiso`, which mirrors have unpacked, too.
+    /// Recognises the files of an installation medium built by `archiso`, which mirrors also offer unpacked.
     fn installs(&self, place: &Place<'_>) -> Option<Installer> {
         let (name, folders) = (place.name.as_ref(), place.folders().collect::<Vec<_>>());
         let is_root = || name.starts_with("airootfs.");
@@ -77,7 +77,7 @@ impl Distribution for Arch {
         None
     }
 
-    /// `NAME-VERSION-RELEASE-ARCH.pkg.tar.zst`
+    /// Extracts the name and architecture from `NAME-VERSION-RELEASE-ARCH.pkg.tar.zst`.
     fn called<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, compression) = file.split_once(".pkg.tar")?;
         let (rest, arch) = stem.rsplit_once('-').filter(|_| !compression.ends_with(".sig"))?;

@@ -1,4 +1,4 @@
-//! Arch's order of versions.
+//! Compares Arch Linux package versions.
 
 use std::cmp::Ordering;
 
@@ -17,14 +17,14 @@ fn part(a: &[u8], b: &[u8]) -> Ordering {
     tokens(a).cmp(tokens(b))
 }
 
-/// The parts that are compared one by one, the least first.
+/// A component of a version. The variants are declared in sort order, oldest first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Token<'v> {
-    /// Right after a number: `1.0rc` is older than `1.0`.
+    /// Letters with no separator before them mark a pre-release: `1.0rc` is older than `1.0`.
     Letters(&'v [u8]),
     End,
     Part {
-        /// Bytes that separate it from what is before it; more of them are newer.
+        /// The number of separator bytes before this component. More separators sort as newer.
         separators: usize,
         run: Run<'v>,
     },
@@ -36,8 +36,8 @@ enum Run<'v> {
     Number(Number<'v>),
 }
 
-/// `alpm_pkg_vercmp`. What separates nothing, at the end, does not count here; by alpm's rules `1..a`, `1.` and `1.1` go round in a
-/// circle.
+/// Splits a version into components, following `alpm_pkg_vercmp`. Unlike libalpm, this ignores trailing separators,
+/// because libalpm's comparison of `1..a`, `1.` and `1.1` is not transitive.
 fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
     let mut has_ended = false;
     std::iter::from_fn(move || {

@@ -1,5 +1,5 @@
-//! Container images, as registries serve them (OCI Distribution Specification): lists of what an image consists of, called manifests, and
-//! blobs. Both are named by their digests; a tag is a name for a manifest that changes.
+//! Container images, as served by registries (OCI Distribution Specification). An image consists of blobs and a
+//! manifest that lists them. Both are addressed by digest. A tag is a mutable name for a manifest.
 
 use super::classify::{Found, is_word};
 use super::place::Place;
@@ -9,12 +9,12 @@ use crate::content::Digest;
 #[derive(Debug)]
 pub(super) struct Containers;
 
-/// The content at a path of a registry: `/v2/REPOSITORY/KIND/REFERENCE`.
+/// A parsed registry path of the form `/v2/REPOSITORY/KIND/REFERENCE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InRegistry<'p> {
     pub repository: &'p str,
     pub kind: Kind,
-    /// A digest or, of manifests, a tag.
+    /// A digest, or a tag in the case of a manifest.
     pub reference: &'p str,
 }
 
@@ -22,12 +22,12 @@ pub struct InRegistry<'p> {
 pub enum Kind {
     Manifest,
     Blob,
-    /// Lists of what there is: `tags/list`, `referrers/DIGEST`.
+    /// A listing endpoint: `tags/list` or `referrers/DIGEST`.
     List,
 }
 
 impl<'p> InRegistry<'p> {
-    /// `None` for a path that is no registry's. It has no query.
+    /// Parses a path without a query string. Returns `None` if it is not a registry path.
     pub fn at(path: &'p str) -> Option<Self> {
         let mut parts = path.strip_prefix("/v2/")?.rsplitn(3, '/');
         let (reference, kind, repository) = (parts.next()?, parts.next()?, parts.next()?);
@@ -41,19 +41,20 @@ impl<'p> InRegistry<'p> {
         (is_named(reference) && repository.split('/').all(is_named)).then_some(Self { repository, kind, reference })
     }
 
-    /// Has the repository no owner?
+    /// Returns whether the repository name has no namespace, like `alpine` as opposed to `library/alpine`.
     pub fn is_of_one_part(&self) -> bool {
         !self.repository.contains('/')
     }
 
-    /// Returns the digest of the content, if its name has it.
+    /// Returns the digest in the reference, unless the reference is a tag or uses a weak algorithm.
     pub fn digest(&self) -> Option<Digest> {
         Digest::parse(self.reference).filter(|digest| digest.content_key().is_some())
     }
 }
 
 impl Rules for Containers {
-    /// A manifest that only a tag names is not cached by its URL: the tag is asked for each time (see `registries`).
+    /// Manifests requested by tag are not cached by URL, because the `registries` module resolves the tag on each
+    /// request.
     fn classify(&self, place: &Place<'_>) -> Found {
         place.folders().next().filter(|first| *first == "v2" && place.parameters().next().is_none())?;
         let path = place.path();

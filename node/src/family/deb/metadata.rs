@@ -1,4 +1,4 @@
-//! Repositories with a `Release`.
+//! Metadata rules for Debian repositories, whose top-level metadata is `InRelease` or `Release`.
 
 use std::cmp::Ordering;
 use std::io::{self, BufRead};
@@ -14,17 +14,17 @@ impl Metadata for Deb {
         b'd'
     }
 
-    /// Packages lie beside `dists`, or in a flat repository below the root itself.
+    /// Package paths are relative to the parent of `dists`, or in a flat repository to the directory of `Release`.
     fn root<'u>(&self, folder: &'u str, name: &str) -> Option<Below<'u>> {
         let packages = folder.rfind("/dists/").map(|at| &folder[..at]);
-        // `dists/SUITE/main/binary-amd64/Release` only says what the list beside it is.
+        // `dists/SUITE/main/binary-amd64/Release` is not top-level metadata. It only describes the index next to it.
         let is_part = packages.is_some()
             && folder.rsplit('/').next().is_some_and(|it| it.starts_with("binary-") || it == "source");
         (matches!(name, "InRelease" | "Release") && !is_part)
             .then_some(Below { files: folder, packages: packages.unwrap_or(folder) })
     }
 
-    /// With `deb URL binary/` that of a flat repository calls `a.deb` in this folder `binary/a.deb`.
+    /// With `deb URL binary/`, a flat repository's index lists the file `a.deb` in its own directory as `binary/a.deb`.
     fn may_name_from_above(&self) -> bool {
         true
     }
@@ -37,7 +37,7 @@ impl Metadata for Deb {
         if root == "InRelease" { Signed::Within } else { Signed::Beside(".gpg") }
     }
 
-    /// apt asks for `InRelease` first.
+    /// apt requests `InRelease` first and falls back to `Release`, for which `Release.gpg` may be missing too.
     fn read_without(&self, name: &str) -> Option<&'static str> {
         matches!(name, "InRelease" | "Release.gpg").then_some("Release")
     }
@@ -96,7 +96,8 @@ impl Metadata for Deb {
         ]
     }
 
-    /// Ubuntu's releases have names in the order of the alphabet; `noble-updates` belongs to one.
+    /// Ubuntu's release names are in alphabetical order. A suite such as `noble-updates` is part of a release and does
+    /// not count.
     fn is_release(&self, folder: &str) -> bool {
         folder.bytes().all(|b| b.is_ascii_lowercase())
             && !matches!(folder, "devel" | "experimental" | "sid" | "testing" | "unstable")
@@ -112,7 +113,7 @@ impl Metadata for Deb {
         !is_anothers && !name.starts_with("Sources") && !folder.contains("/debian-installer/")
     }
 
-    /// The suite without what follows a hyphen: `bookworm` of `dists/bookworm-updates`.
+    /// Returns the suite name up to the first hyphen, such as `bookworm` for `dists/bookworm-updates`.
     fn release(&self, folders: &[&str]) -> Option<String> {
         match folders.iter().position(|folder| *folder == "dists") {
             Some(at) => folders.get(at + 1).map(|suite| stem(suite)),
@@ -120,7 +121,7 @@ impl Metadata for Deb {
         }
     }
 
-    /// apt writes the epoch, too, and escapes its colon: `vlc_1%3a3.0.21-1_amd64.deb`.
+    /// In its own cache, apt includes the epoch in the file name and escapes the colon: `vlc_1%3a3.0.21-1_amd64.deb`.
     fn name_in_cache(&self, package: &Package) -> Option<String> {
         let (name, _) = package.path.rsplit('/').next()?.split_once('_')?;
         let version = package.version.contains(':').then(|| package.version.replace(':', "%3a"))?;

@@ -1,4 +1,4 @@
-//! Debian and what descends from it: apt.
+//! The package family of Debian and its derivatives, used by apt.
 
 mod metadata;
 mod packages;
@@ -16,7 +16,7 @@ use crate::content::{Algorithm, Digest};
 #[derive(Debug)]
 pub(super) struct Deb;
 
-/// How packages end.
+/// The file extensions of binary packages.
 const ENDINGS: [&str; 3] = [".deb", ".udeb", ".ddeb"];
 
 const CLIENTS: [Client; 1] = [Client {
@@ -62,12 +62,12 @@ impl Rules for Deb {
 }
 
 impl Distribution for Deb {
-    /// The images of Debian's installer with their netboot trees, and what Ubuntu's and live systems boot from.
+    /// Recognises Debian installer images and netboot trees, and the boot files of Ubuntu and of live systems.
     fn installs(&self, place: &Place<'_>) -> Option<Installer> {
         let (name, folders) = (place.name.as_ref(), place.folders().collect::<Vec<_>>());
         let is_root = || before(name, ".squashfs").is_some();
         let is_kernel = || ["vmlinuz", "initrd"].iter().any(|kind| name.starts_with(kind));
-        // `installer-amd64/current/images/…`
+        // Match paths such as `installer-amd64/current/images/…`.
         let of_installer = |three: &[&str]| {
             let arch = three[0].strip_prefix("installer-");
             arch.is_some_and(is_arch) && matches!(three[2], "images" | "legacy-images")
@@ -81,7 +81,7 @@ impl Distribution for Deb {
             }
             [.., "live"] => is_kernel() || is_root(),
             [.., "install.amd" | "install.a64"] => is_kernel(),
-            // `netboot/amd64/linux`, `netboot/debian-installer/amd64/pxelinux.cfg/default`
+            // Match paths such as `netboot/amd64/linux` and `netboot/debian-installer/amd64/pxelinux.cfg/default`.
             _ => folders
                 .windows(2)
                 .any(|pair| matches!(pair[0], "netboot" | "debian-installer" | "ubuntu-installer") && is_arch(pair[1])),
@@ -93,7 +93,7 @@ impl Distribution for Deb {
         None
     }
 
-    /// `NAME_VERSION_ARCH.deb`
+    /// Extracts the name and architecture from `NAME_VERSION_ARCH.deb`.
     fn called<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (name, rest) = stem(file)?.split_once('_')?;
         Some((name, rest.split_once('_')?.1))
@@ -121,7 +121,7 @@ impl Distribution for Deb {
     }
 }
 
-/// The name of a package's file without its ending.
+/// Strips the package extension from a file name. Returns `None` if the file is not a binary package.
 fn stem(file: &str) -> Option<&str> {
     ENDINGS.iter().find_map(|ending| file.strip_suffix(ending))
 }
@@ -137,9 +137,9 @@ fn by_hash(algorithm: &str, name: &str) -> Option<Digest> {
     Digest::from_hex(algorithm, name)
 }
 
-/// A file of a source package, `NAME_VERSION…` (deb-src-control(5), dpkg-source(1)): the description, the original with its
-/// components and signatures, what Debian adds; the only tarball of a native source has nothing else in its name, as
-/// many other tarballs, and counts in a pool only.
+/// Recognises the files of a source package, named `NAME_VERSION…` (deb-src-control(5), dpkg-source(1)): the `.dsc`,
+/// the original tarballs and their signatures, and Debian's changes. The tarball of a native package is named like many
+/// unrelated tarballs, so it matches only under a `pool` directory.
 fn is_source(place: &Place<'_>) -> bool {
     let name = place.name.strip_suffix(".asc").unwrap_or(&place.name);
     let Some((_, rest)) = name.split_once('_').filter(|(package, _)| is_word(package, "+-.")) else {
@@ -163,13 +163,13 @@ fn is_source(place: &Place<'_>) -> bool {
     }
 }
 
-/// deb-version(7), without an epoch, which file names lack.
+/// Returns whether `text` is a version as defined in deb-version(7). File names do not include the epoch.
 fn is_version(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_digit()) && is_word(text, ".+-~")
 }
 
-/// An index of a repository. `Release` and the lists of packages stand in any folder, for flat repositories have no others;
-/// the rest only where an archive has them.
+/// Recognises repository metadata. `Release` files and package indexes match in any directory, because flat
+/// repositories have no fixed layout. Other metadata matches only in its standard directory.
 fn is_index(place: &Place<'_>) -> bool {
     let name = place.name.as_ref();
     if matches!(name, "InRelease" | "Release" | "Release.gpg") {
@@ -206,7 +206,7 @@ fn is_translation(stem: &str) -> bool {
     stem.strip_prefix("Translation-").is_some_and(|language| is_word(language, "-_@"))
 }
 
-/// `Components-amd64.yml`, `icons-64x64@2.tar`, `CID-Index-amd64.json`.
+/// Recognises AppStream files such as `Components-amd64.yml`, `icons-64x64@2.tar` and `CID-Index-amd64.json`.
 fn is_appstream(stem: &str) -> bool {
     let named = |first: &str, last: &str| {
         stem.strip_prefix(first).and_then(|rest| before(rest, last)).is_some_and(|what| is_word(what, "-@"))
@@ -214,7 +214,7 @@ fn is_appstream(stem: &str) -> bool {
     named("Components-", ".yml") || named("icons-", ".tar") || named("CID-Index-", ".json")
 }
 
-/// `Index`, `2024-01-31-2013.12.gz`, `T-2024-01-31-2013.12-F-2024-01-25-0205.10.gz`.
+/// Recognises pdiff files such as `Index`, `2024-01-31-2013.12.gz` and `T-2024-01-31-2013.12-F-2024-01-25-0205.10.gz`.
 fn is_patch(name: &str) -> bool {
     let dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_word(stem, "-.");
     name == "Index" || before(name, ".gz").is_some_and(dated)

@@ -1,14 +1,14 @@
-//! Debian's `Packages` and `Sources`: paragraphs of fields (deb822(5)), one a package.
+//! Parses Debian's `Packages` and `Sources` indexes, which have one paragraph of fields per package (deb822(5)).
 
 use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
 use crate::family::package::{Package, Relations, VALUE_MAX, bad, checked, checked_path};
 
-/// Longest field with all its lines, in bytes.
+/// Maximum size of a field, including its continuation lines, in bytes.
 const FIELD_MAX: usize = 4 * 1024 * 1024;
 
-/// Digests of a paragraph by the names of their fields, the one that counts first.
+/// The fields that can hold a binary package's digest, in order of preference.
 const DIGESTS: [(&str, Algorithm); 4] = [
     ("sha256", Algorithm::Sha256),
     ("sha512", Algorithm::Sha512),
@@ -16,7 +16,7 @@ const DIGESTS: [(&str, Algorithm); 4] = [
     ("md5sum", Algorithm::Md5),
 ];
 
-/// Files of a source package by the names of the fields that list them, the one that counts first.
+/// The fields that can list a source package's files, in order of preference.
 const FILES: [(&str, Algorithm); 4] = [
     ("checksums-sha256", Algorithm::Sha256),
     ("checksums-sha512", Algorithm::Sha512),
@@ -24,7 +24,7 @@ const FILES: [(&str, Algorithm); 4] = [
     ("files", Algorithm::Md5),
 ];
 
-/// Fields that say something of a package, or of the files of a source.
+/// The fields that the parser keeps. All other fields are skipped.
 const WANTED: [&str; 18] = [
     "package",
     "version",
@@ -56,9 +56,9 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
 
 fn package(fields: &Fields<'_>, path: &str, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let digest = DIGESTS.iter().find_map(|(name, algorithm)| Digest::from_hex(*algorithm, fields.get(name)?));
-    // Without a digest there is nothing to be known of it.
+    // Skip a package without a digest, because its download could not be verified.
     let Some(digest) = digest else { return Ok(()) };
-    // A package at an unusual place is no reason to do without the others.
+    // Skip a package with an invalid path instead of rejecting the whole index.
     let Ok(path) = checked_path(checked(path)?) else { return Ok(()) };
     let Some(size) = fields.get("size").and_then(|size| size.parse().ok()) else { return Ok(()) };
     let value = |name| fields.get(name).unwrap_or_default();
@@ -104,23 +104,24 @@ fn source(fields: &Fields<'_>, folder: &str, each: &mut dyn FnMut(Package) -> io
     Ok(())
 }
 
-/// The fields of a paragraph that are wanted, by their names in lower case.
+/// The requested fields of one paragraph, looked up by lower-case name.
 pub(super) struct Fields<'w> {
     names: &'w [&'static str],
     values: Vec<Option<String>>,
 }
 
 impl Fields<'_> {
-    /// The value: what follows the colon, and, each after a line feed, the lines that continue it.
+    /// Returns the value of a field, with any continuation lines joined by line feeds.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.names.iter().position(|each| *each == name).and_then(|index| self.values[index].as_deref())
     }
 }
 
-/// Calls `each` with every paragraph. Fields that are not `wanted` are not kept.
+/// Calls `each` for every paragraph, keeping only the fields in `wanted`.
 ///
 /// # Errors
-/// A line is neither a field nor the continuation of one, or not UTF-8; a field has no end.
+/// Fails if a line is neither a field nor a continuation, if a kept value is not UTF-8, or if a field exceeds
+/// `FIELD_MAX`.
 pub(super) fn paragraphs(
     mut input: impl BufRead,
     wanted: &[&'static str],

@@ -1,4 +1,4 @@
-//! Relations of packages as Debian writes them, `a (>= 1), b:any | c` (deb-control(5)).
+//! Parses Debian package relationships such as `a (>= 1), b:any | c` (deb-control(5)).
 
 use crate::family::relation::{Comparison, Need, Relation};
 
@@ -12,7 +12,7 @@ pub(super) fn provided(text: &str) -> Vec<Relation<'_>> {
     text.split(',').filter_map(relation).collect()
 }
 
-/// `NAME`, `NAME:any`, `NAME (OP VERSION)`.
+/// Parses `NAME`, `NAME:any` or `NAME (OP VERSION)`.
 fn relation(text: &str) -> Option<Relation<'_>> {
     let (name, bound) = match text.split_once('(') {
         Some((name, bound)) => (name, bound.split(')').next()),
@@ -22,7 +22,7 @@ fn relation(text: &str) -> Option<Relation<'_>> {
     let bounds = bound.and_then(|bound| {
         let bound = bound.trim();
         let at = bound.find(|c| !matches!(c, '<' | '=' | '>')).unwrap_or(bound.len());
-        // Long ago `<` and `>` were other ways to write `<=` and `>=` (deb-control(5)).
+        // `<` and `>` are obsolete spellings of `<=` and `>=` (deb-control(5)).
         let comparison = match &bound[..at] {
             "<" => Comparison::AtMost,
             ">" => Comparison::AtLeast,

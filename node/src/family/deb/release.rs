@@ -1,4 +1,4 @@
-//! `Release`, and `InRelease`, which is signed in itself: the root of a Debian repository.
+//! Parses the top-level metadata of a Debian repository: `Release`, or `InRelease`, which has an inline signature.
 
 use std::io;
 
@@ -31,8 +31,9 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
             let (Some(promise), Some(path)) = (promise, words.next()) else {
                 return Err(bad(format!("the line {line:?} is no file")));
             };
-            // The installer's `SHA256SUMS` are roots themselves: who asks for them has not read this one. And a file that names itself
-            // (`apt-ftparchive release . > Release`) names what it was while it was being written.
+            // Skip the installer's `SHA256SUMS`, which is top-level metadata itself: clients request it without reading
+            // `Release`. Also skip an entry for `Release` itself. `apt-ftparchive release . > Release` creates one,
+            // with the digest of the half-written file.
             let path = shortest(path);
             if path.ends_with("SUMS") || matches!(&*path, "Release" | "InRelease" | "Release.gpg") {
                 continue;
@@ -40,7 +41,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
             let is_list = is_list(&path);
             listing.add(path, promise, is_list)?;
         }
-        // A list may be asked for by any of its digests.
+        // Clients can request a package index by any of its digests, so record the other algorithms too.
         for (name, by) in DIGESTS.iter().filter(|(_, other)| *other != by) {
             for line in fields.get(name).unwrap_or_default().lines() {
                 let words: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -61,14 +62,15 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
     }
 }
 
-/// Is it a list of packages, by its path below the root's folder?
+/// Returns whether `path`, relative to the directory of `Release`, is a package index.
 fn is_list(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or_default();
     let stem = [".gz", ".xz", ".zst", ".bz2"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
     matches!(stem, "Packages" | "Sources")
 }
 
-/// As in `Date: Sat, 09 Nov 2024 10:11:12 UTC`; some pad with blanks, and some write the zone as a number.
+/// Parses a date such as `Sat, 09 Nov 2024 10:11:12 UTC` into seconds since the Unix epoch. Some repositories pad
+/// numbers with spaces or use a numeric time zone.
 fn date(text: &str) -> Option<u64> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     let [name, day, month, year, time, "UTC" | "GMT" | "Z" | "+0000" | "-0000"] = words[..] else { return None };

@@ -1,10 +1,10 @@
-//! Debian's order of versions, deb-version(7).
+//! Compares Debian package versions as specified in deb-version(7).
 
 use std::cmp::Ordering;
 
 use crate::family::version::{Evr, Number, take};
 
-/// A missing revision is the same as `0`.
+/// Compares two versions. A missing revision is treated as `0`.
 pub(super) fn order(a: &str, b: &str) -> Ordering {
     let [a, b] = [a, b].map(|text| {
         let mut evr = Evr::of(text);
@@ -14,7 +14,8 @@ pub(super) fn order(a: &str, b: &str) -> Ordering {
     a.order(&b, part)
 }
 
-/// Compares parts without and with digits in turns. In the former a tilde is older than the end, letters are older than all else.
+/// Compares alternating runs of non-digits and digits. Among non-digits, a tilde sorts before the end of the run, and
+/// letters sort before all other characters.
 fn part(mut a: &[u8], mut b: &[u8]) -> Ordering {
     fn words(text: &[u8]) -> impl Iterator<Item = (u8, u8)> {
         let rank = |b: &u8| match b {
@@ -74,7 +75,7 @@ mod tests {
                 &["10:0"],
             ],
         );
-        // A letter is older than any sign, by ASCII it would not be.
+        // Letters sort before `+` and `.`, unlike in ASCII order.
         ascending(order, &[&["1.2~"], &["1.2"], &["1.2Z+"], &["1.2a"], &["1.2+"], &["1.2."]]);
     }
 }

@@ -1,8 +1,9 @@
-//! Lists of digests: the checksums of `.treeinfo`, and `SHA256SUMS`, `CHECKSUM` and their kin as sha256sum(1) and BSD's `sha256` write
-//! them. They count only for installers and images: the repository's own root has the digests of packages and lists.
+//! Parses checksum files: the `[checksums]` section of `.treeinfo`, and files such as `SHA256SUMS` and `CHECKSUM` in
+//! the format of sha256sum(1) or BSD's `sha256`. They are used only for installers and images, because the checksums of
+//! packages and package indexes come from the repository's own metadata.
 //!
-//! A list with anything else in it promises nothing. So does one with a byte order mark or carriage returns, which sha256sum takes for
-//! parts of a digest or a name.
+//! A file with any unrecognised line is rejected as a whole. So is a file with a byte order mark or carriage returns,
+//! which sha256sum would treat as part of a digest or a file name.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,10 +12,10 @@ use crate::content::{Digest, Url};
 use crate::family::package::{algorithm, bad, checked_path};
 use crate::family::{Promise, classify};
 
-/// Files by their paths below the list's folder.
+/// Expected checksums, keyed by path relative to the directory of the checksum file.
 type Files = BTreeMap<String, Promise>;
 
-/// Of `.treeinfo`, an INI file.
+/// Parses the `[checksums]` section of `.treeinfo`, which is an INI file.
 pub(crate) fn treeinfo(text: &str) -> io::Result<Files> {
     let (mut files, mut section) = (Files::new(), None);
     for line in lines(text) {
@@ -34,7 +35,7 @@ pub(crate) fn treeinfo(text: &str) -> io::Result<Files> {
     Ok(files)
 }
 
-/// Of `SHA256SUMS` and its kin.
+/// Parses `SHA256SUMS` or a similar file in GNU or BSD format.
 pub(crate) fn sums(text: &str) -> io::Result<Files> {
     let mut files = Files::new();
     for line in lines(text) {
@@ -44,18 +45,18 @@ pub(crate) fn sums(text: &str) -> io::Result<Files> {
     Ok(files)
 }
 
-/// All but remarks and blank lines.
+/// Returns the lines of `text`, except comments and empty lines.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.split('\n').filter(|line| !line.is_empty() && !line.starts_with(['#', ';']))
 }
 
-/// `DIGEST  NAME`, or `DIGEST *NAME`.
+/// Parses a line in GNU format: `DIGEST  NAME` or `DIGEST *NAME`.
 fn by_gnu(line: &str) -> Option<(Digest, &str)> {
     let (hex, name) = line.split_once(' ')?;
     Some((Digest::by_length(hex)?, name.strip_prefix([' ', '*'])?))
 }
 
-/// `SHA256 (NAME) = DIGEST`.
+/// Parses a line in BSD format: `SHA256 (NAME) = DIGEST`.
 fn by_bsd(line: &str) -> Option<(Digest, &str)> {
     let (by, rest) = line.split_once(" (")?;
     let (name, hex) = rest.rsplit_once(") = ")?;
@@ -66,7 +67,7 @@ fn add(files: &mut Files, path: &str, digest: Digest) -> io::Result<()> {
     let path = checked_path(path)?;
     let named = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify(&url));
     let is_anothers = named.is_ok_and(|named| named.class.is_ours() && !named.is_installer);
-    // Some name a file by several digests.
+    // A file can be listed with several digests. Keep the first strong one.
     let is_known = files.get(&path).is_some_and(|known| known.digest.content_key().is_some());
     if !is_anothers && !is_known {
         files.insert(path, Promise { digest, size: None });
@@ -84,7 +85,7 @@ mod tests {
 
     const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
-    /// Returns the digests of a list; `None` if it promises nothing.
+    /// Returns each listed path with its digest algorithm, or `None` if parsing failed.
     fn promised(files: io::Result<Files>) -> Option<Vec<(String, &'static str)>> {
         let names = files.ok()?.into_iter().map(|(path, promise)| (path, promise.digest.algorithm().name()));
         Some(names.collect())

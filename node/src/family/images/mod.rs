@@ -1,11 +1,12 @@
-//! Images of whichever distribution: installation discs, live systems, cloud images, and the lists that have their digests.
+//! Recognises images from any distribution, such as installation ISOs, live systems and cloud images, and their
+//! checksum files.
 
 pub(crate) mod digests;
 
 use super::classify::{Installer, before};
 use super::place::Place;
 
-/// Processors, as installation trees and images name them.
+/// The CPU architecture names used in installation trees and image file names.
 const ARCHES: [&str; 23] = [
     "x86_64",
     "amd64",
@@ -36,7 +37,7 @@ pub(super) fn is_arch(folder: &str) -> bool {
     ARCHES.contains(&folder)
 }
 
-/// `SHA256SUMS` and its kin beside what they list, with their signatures.
+/// Recognises `SHA256SUMS` and similar checksum files.
 pub(super) fn is_list(place: &Place<'_>) -> bool {
     let name = place.name.as_ref();
     let of_one = || {
@@ -51,7 +52,7 @@ pub(super) fn is_list(place: &Place<'_>) -> bool {
     }
 }
 
-/// The signature of a list or of an image, without which either can be used.
+/// Recognises the optional detached signature of an image or a checksum file.
 pub(super) fn is_signature(place: &Place<'_>) -> bool {
     let endings = [".asc", ".gpg", ".sig", ".sign"];
     let Some(signed) = endings.iter().find_map(|ending| before(&place.name, ending)) else { return false };
@@ -62,7 +63,8 @@ pub(super) fn installs(place: &Place<'_>) -> Option<Installer> {
     is_image(&place.name).then_some(Installer { list: Some(("SHA256SUMS", 0)) })
 }
 
-/// Such files say for which processor they are; any other disc or disk may be somebody's own.
+/// Recognises distribution images. The name must contain a CPU architecture, because other disk images may be private
+/// files.
 fn is_image(name: &str) -> bool {
     let is_disk = || {
         let stem = [".xz", ".gz", ".zst", ".bz2"].iter().find_map(|ending| before(name, ending)).unwrap_or(name);

@@ -6,9 +6,9 @@ fn url(path: &str) -> Url {
     Url::parse(&format!("http://example.org{path}")).unwrap()
 }
 
-/// Files as mirrors have them, with the list that has their digests.
+/// Installer paths from real mirrors, each with its family and the path of its checksum file.
 const INSTALLERS: &[(&str, Option<Family>, Option<&str>)] = &[
-    // Fedora and its kin.
+    // Fedora and derivatives.
     ("/f/41/x86_64/os/images/pxeboot/vmlinuz", Some(Rpm), Some("/f/41/x86_64/os/.treeinfo")),
     ("/f/41/x86_64/os/images/pxeboot/initrd.img", Some(Rpm), Some("/f/41/x86_64/os/.treeinfo")),
     ("/9-stream/BaseOS/x86_64/os/images/install.img", Some(Rpm), Some("/9-stream/BaseOS/x86_64/os/.treeinfo")),
@@ -70,7 +70,7 @@ const INSTALLERS: &[(&str, Option<Family>, Option<&str>)] = &[
     ("/alpine/v3.20/releases/aarch64/netboot-3.20.3/initramfs-virt", Some(Alpine), None),
     ("/alpine/edge/releases/armv7/netboot/dtbs-lts/a/b.dtb", Some(Alpine), None),
     ("/pxe/modloop-lts", Some(Alpine), None),
-    // Discs and disks.
+    // ISO and disk images.
     ("/24.04/ubuntu-24.04.1-live-server-amd64.iso", None, Some("/24.04/SHA256SUMS")),
     ("/24.04/ubuntu-24.04.1-netboot-amd64.tar.gz", None, Some("/24.04/SHA256SUMS")),
     (
@@ -92,7 +92,7 @@ const INSTALLERS: &[(&str, Option<Family>, Option<&str>)] = &[
     ("/p/2024-11-19-raspios-bookworm-arm64-lite.img.xz", None, Some("/p/SHA256SUMS")),
 ];
 
-/// Lists of digests; then what is metadata beside them.
+/// Paths of checksum files. `METADATA` has the related files that are metadata but not checksum files.
 const LISTS: &[&str] = &[
     "/debian/dists/bookworm/main/installer-amd64/current/images/SHA256SUMS",
     "/24.04/SHA256SUMS",
@@ -119,7 +119,7 @@ const METADATA: &[&str] = &[
     "/iso/latest/archlinux-x86_64.iso.sig",
 ];
 
-/// Files of other programs under such names.
+/// Paths that resemble installer files but must be classified as other content.
 const NOT_OURS: &[&str] = &[
     "/photos/x.img",
     "/images/photo.img",

@@ -1,33 +1,35 @@
-//! The content of a `.filez`, hashed as libostree does to name it. A server may pack the same file differently tomorrow, or send half of either:
-//! only the unpacked content tells whether it is whole. Takes the bytes as they come and keeps none of them but the header.
+//! Computes the libostree checksum of a `.filez` object. A server can recompress a file at any time, and a download can
+//! be incomplete, so only the decompressed content can be verified. The input is processed as a stream, and only the
+//! header is buffered.
 //!
-//! A `.filez` is the length of its header (4 bytes, big-endian), 4 zero bytes, the header, and the content as raw deflate; symbolic links have no content.
-//! The name is the SHA-256 of the same with the content unpacked, and with a header that lacks its first 8 bytes, the length of the content. A header is a
-//! value of GVariant: it ends with an offset into itself, in as few bytes as its length needs.
+//! A `.filez` consists of the header length (4 bytes, big-endian), 4 zero bytes, the header, and the content as raw
+//! deflate. Symbolic links have no content. The checksum is the SHA-256 of the same layout with the content
+//! decompressed and without the header's first 8 bytes, which hold the content length. The header is a GVariant value,
+//! so it ends with an offset into itself whose width depends on the header's length.
 
 use flate2::{Decompress, FlushDecompress, Status};
 use sha2::{Digest, Sha256};
 
-/// Longest header, in bytes: that of a file with all the extended attributes that a file system takes.
+/// Maximum header size in bytes. This allows for as many extended attributes as a file system accepts.
 const HEADER_MAX: usize = 256 * 1024;
 
-/// The length of the header, and what follows that.
+/// The size in bytes of the header length and the padding after it.
 const PRELUDE: usize = 8;
 
-/// Bytes of the header that the name does not know.
+/// The size in bytes of the header's content length field, which the checksum excludes.
 const SIZE: usize = 8;
 
-/// Offset of the file's type in the rest: after its owner and group.
+/// The position of the file mode in the hashed part of the header, after the owner and group.
 const MODE: std::ops::Range<usize> = 8..12;
 
-/// Content is unpacked in pieces of this length.
+/// The size of the decompression buffer, in bytes.
 const PIECE: usize = 32 * 1024;
 
-/// A `.filez` that is being read.
+/// A streaming hasher for `.filez` objects.
 #[derive(Default)]
 pub(crate) struct Unpacked {
     sha256: Sha256,
-    /// All that has come before the content.
+    /// The bytes received so far that precede the compressed content.
     head: Vec<u8>,
     content: Option<Content>,
     is_broken: bool,
@@ -35,9 +37,9 @@ pub(crate) struct Unpacked {
 
 struct Content {
     inflate: Decompress,
-    /// Bytes that are still to come, unpacked.
+    /// The number of decompressed bytes still expected.
     left: u64,
-    /// A symbolic link has none.
+    /// False for a symbolic link, which has no content.
     is_file: bool,
     has_ended: bool,
 }
@@ -55,14 +57,14 @@ impl Unpacked {
         }
     }
 
-    /// The name; nothing of what is no whole `.filez`.
+    /// Returns the checksum, or `None` if the input was not a complete and valid `.filez`.
     pub(crate) fn finish(self) -> Option<[u8; 32]> {
         let content = self.content.filter(|_| !self.is_broken)?;
         let is_whole = content.left == 0 && content.has_ended == content.is_file;
         is_whole.then(|| self.sha256.finalize().into())
     }
 
-    /// Takes what belongs to the header, and returns the rest.
+    /// Consumes the bytes that belong to the header and returns the remainder.
     fn read_head<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let length = |head: &[u8]| {
             let bytes: [u8; 4] = head.get(..4)?.try_into().ok()?;
@@ -107,7 +109,8 @@ impl Unpacked {
 }
 
 impl Content {
-    /// Unpacks some of it; what it leaves comes again. `None`: it is not what was packed.
+    /// Decompresses and hashes `bytes`, and returns the unconsumed input, which the caller must pass again. Returns
+    /// `None` if the data is corrupt.
     fn unpack<'b>(&mut self, mut bytes: &'b [u8], sha256: &mut Sha256) -> Option<&'b [u8]> {
         if self.has_ended || !self.is_file {
             return None;
@@ -122,7 +125,7 @@ impl Content {
             self.has_ended = status == Status::StreamEnd;
             sha256.update(&piece[..given]);
             bytes = &bytes[taken..];
-            // When a piece is full there may be more of the same bytes.
+            // If the output buffer is full, the decompressor may have more output pending, so the loop continues.
             if self.has_ended || given < PIECE {
                 return (self.has_ended || bytes.is_empty() || taken + given > 0).then_some(bytes);
             }
@@ -130,7 +133,7 @@ impl Content {
     }
 }
 
-/// Bytes of an offset into a value of GVariant of this length.
+/// Returns the width in bytes of an offset in a GVariant value of length `len`.
 fn offset_len(len: usize) -> usize {
     match len {
         0..=0xff => 1,
@@ -146,14 +149,15 @@ mod tests {
     use flate2::write::DeflateEncoder;
     use std::io::Write;
 
-    /// The name of these bytes, which come in pieces of this length.
+    /// Feeds `filez` to the hasher in chunks of `piece` bytes and returns the checksum in hexadecimal.
     fn name(filez: &[u8], piece: usize) -> Option<String> {
         let mut unpacked = Unpacked::default();
         filez.chunks(piece).for_each(|bytes| unpacked.update(bytes));
         Some(unpacked.finish()?.iter().map(|byte| format!("{byte:02x}")).collect())
     }
 
-    /// A file of root's that anybody may read, as libostree 2022.7 has packed it; and the same file packed by others.
+    /// Builds a `.filez` for a world-readable file owned by root, as libostree 2022.7 does, but with the given
+    /// compression level.
     fn hello(level: u32) -> Vec<u8> {
         let header =
             [&4000_u64.to_be_bytes()[..], &[0; 8], &0o100_644_u32.to_be_bytes(), &[0; 4], b"\0", b"\x19"].concat();
@@ -189,7 +193,7 @@ mod tests {
             damaged[*at] ^= 1;
             name(&damaged, 100).as_deref() != Some(HELLO)
         };
-        // Further on, another distance of a repetition may give the same content.
+        // Only the first 48 bytes are tested. Changing a later back-reference distance can produce the same content.
         let missed: Vec<_> = (0..48).filter(|at| !is_noticed(at)).collect();
         assert!(missed.is_empty(), "{missed:?}");
     }

@@ -1,5 +1,6 @@
-//! OSTree repositories, by which Flatpak and systems such as Silverblue update: directories of small files, most of them named by the SHA-256 of what
-//! they are. All that says what is current, and is signed, is left to the servers, so that a summary always fits its signature.
+//! OSTree repositories, which Flatpak and systems such as Silverblue use for updates. They consist of small files, most
+//! of which are named after their SHA-256. The signed files that describe the current state are not cached, so that a
+//! summary always matches its signature.
 
 mod filez;
 
@@ -20,7 +21,7 @@ impl Rules for Ostree {
         }
         match &*place.grandparent {
             "objects" => object(&place.parent, &place.name),
-            // A part of a delta, which may be made anew under its name: `deltas/XX/REST/0`.
+            // Match a static delta part, `deltas/XX/REST/0`. The server can regenerate it under the same name.
             _ => {
                 let folders: Vec<&str> = place.folders().collect();
                 let is_delta = matches!(folders[..], [.., "deltas", first, _] if first.len() == 2);
@@ -33,7 +34,7 @@ impl Rules for Ostree {
         true
     }
 
-    /// A part of a delta has only a number.
+    /// A delta part is named only by a number, which does not identify its version.
     fn has_version(&self, file: &str) -> Option<bool> {
         is_number(file).then_some(false)
     }
@@ -47,7 +48,7 @@ impl Rules for Ostree {
     }
 }
 
-/// `objects/XX/REST.KIND`: its name is the SHA-256 of the file, but of a packed one that of what is packed in it.
+/// Classifies `objects/XX/REST.KIND`. The name is the SHA-256 of the file, or of the decompressed content for `.filez`.
 fn object(first: &str, name: &str) -> Found {
     let digest =
         |algorithm, rest: &str| Digest::from_hex(algorithm, &format!("{first}{rest}")).filter(|_| first.len() == 2);
@@ -62,7 +63,8 @@ fn is_number(name: &str) -> bool {
     !name.is_empty() && name.len() <= 5 && name.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Does the program that introduces itself so in `User-Agent` use libostree? It has other servers to ask, and asks them only when it is refused.
+/// Returns whether the `User-Agent` value belongs to libostree, which tries its other servers only after a request is
+/// refused.
 pub fn is_libostree(agent: &[u8]) -> bool {
     agent.starts_with(b"libostree/")
 }

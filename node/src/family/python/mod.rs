@@ -1,4 +1,5 @@
-//! Python packages: wheels, which their names tell, and source archives, which only the place of the public index's files tells.
+//! Python packages. Wheels are recognised by their file names. Source archives are recognised only in PyPI's directory
+//! layout.
 
 use super::classify::{Found, before};
 use super::place::Place;
@@ -8,14 +9,15 @@ use crate::content::{Algorithm, Digest};
 #[derive(Debug)]
 pub(super) struct Python;
 
-/// Endings of what an index distributes.
+/// The file extensions of Python distribution files.
 const ENDINGS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".egg", ".tgz"];
 
-/// The file that installers ask for beside a wheel, to learn its dependencies.
+/// The suffix of the file next to a wheel from which installers read its dependencies.
 const METADATA: &str = ".metadata";
 
 impl Rules for Python {
-    /// The public index has its files below their own BLAKE2b-256: `packages/AA/BB/REST/FILE`. What lies beside a file has the file's.
+    /// PyPI stores each file under its BLAKE2b-256 digest, as `packages/AA/BB/REST/FILE`. A `.metadata` file shares
+    /// that directory, so the digest does not apply to it.
     fn classify(&self, place: &Place<'_>) -> Found {
         let name = &*place.name;
         let (file, is_metadata) = before(name, METADATA).map_or((name, false), |file| (file, true));
@@ -56,7 +58,7 @@ fn digest_above(place: &Place<'_>) -> Option<Digest> {
     Digest::from_hex(Algorithm::Blake2b256, &[first, second, rest].concat()).filter(|_| is_split)
 }
 
-/// `NAME-VERSION-PYTHON-ABI-PLATFORM.whl`, perhaps with a number of the build after the version (PEP 427).
+/// Recognises `NAME-VERSION-PYTHON-ABI-PLATFORM.whl`, with an optional build number after the version (PEP 427).
 fn is_wheel(file: &str) -> bool {
     let parts: Vec<&str> = before(file, ".whl").map(|stem| stem.split('-').collect()).unwrap_or_default();
     matches!(parts.len(), 5 | 6) && parts[1].starts_with(|c: char| c.is_ascii_digit()) && !parts.contains(&"")

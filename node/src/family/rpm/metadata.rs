@@ -1,4 +1,4 @@
-//! Repositories with `repodata/repomd.xml`.
+//! Metadata rules for RPM repositories, whose top-level metadata is `repodata/repomd.xml`.
 
 use std::cmp::Ordering;
 use std::io::{self, BufRead};
@@ -70,7 +70,7 @@ impl Metadata for Rpm {
         &[&["repodata/repomd.xml"]]
     }
 
-    /// Of Fedora, of RHEL's kin, and of openSUSE.
+    /// Returns the standard mirror layouts of Fedora, RHEL derivatives and openSUSE.
     fn usual_places(&self) -> &'static [&'static [&'static str]] {
         &[
             &[
@@ -110,7 +110,7 @@ impl Metadata for Rpm {
         folder.starts_with(|c: char| c.is_ascii_digit())
     }
 
-    /// Fedora has a new release every April and October.
+    /// Estimates the current Fedora release numbers from the date. Fedora has a new release every April and October.
     fn likely_releases(&self, folder: &str, now: Timestamp) -> Vec<String> {
         const IN_USE: u64 = 5;
         const HALF_A_YEAR: u64 = 365 * 24 * 3600 / 2;

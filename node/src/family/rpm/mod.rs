@@ -1,4 +1,4 @@
-//! RPM: dnf, dnf5, yum and zypper.
+//! The RPM package family, used by dnf, dnf5, yum and zypper.
 
 mod metadata;
 mod primary;
@@ -74,14 +74,15 @@ impl Rules for Rpm {
         yast(place).or_else(|| mirror_list(place))
     }
 
-    /// A checksum at the beginning of a name in `repodata` need not be the file's; its `repomd.xml` says that.
+    /// The checksum at the start of a file name in `repodata` is not always that of the file. `repomd.xml` is
+    /// authoritative.
     fn has_true_digests_in_names(&self) -> bool {
         false
     }
 
     fn has_version(&self, file: &str) -> Option<bool> {
         let stem = file.strip_suffix(".rpm")?;
-        // Without the architecture the last two parts are version and release.
+        // Once the architecture is removed, the last two components are the version and the release.
         let parts: Vec<&str> = stem.rsplit_once('.').map_or(stem, |(stem, _)| stem).split('-').collect();
         Some(match parts[..] {
             [.., _, version, _] => has_digit(version),
@@ -100,7 +101,7 @@ impl Rules for Rpm {
 }
 
 impl Distribution for Rpm {
-    /// The trees that `.treeinfo` describes, and SUSE's, whose lists of digests are `CHECKSUMS`.
+    /// Recognises files in installation trees described by `.treeinfo`, and in SUSE's trees, which use `CHECKSUMS`.
     fn installs(&self, place: &Place<'_>) -> Option<Installer> {
         let (name, folders) = (place.name.as_ref(), place.folders().collect::<Vec<_>>());
         let is_kernel = || matches!(name, "vmlinuz" | "initrd.img" | "upgrade.img");
@@ -119,12 +120,12 @@ impl Distribution for Rpm {
         Some(Installer { list: Some((".treeinfo", depth)) })
     }
 
-    /// By `countme=N` dnf counts machines, once a week when it asks for a mirror list.
+    /// Once a week, dnf adds `countme=N` to a mirror list request so that the server can count machines.
     fn idle_parameter(&self, place: &Place<'_>) -> Option<&'static str> {
         mirror_list(place).map(|_| "countme")
     }
 
-    /// `NAME-VERSION-RELEASE.ARCH.rpm`
+    /// Extracts the name and architecture from `NAME-VERSION-RELEASE.ARCH.rpm`.
     fn called<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, arch) = file.strip_suffix(".rpm")?.rsplit_once('.')?;
         Some((without_last(stem, 2)?, arch))
@@ -148,7 +149,7 @@ impl Distribution for Rpm {
     }
 }
 
-/// A file that is named by its checksum never changes (`0123…-primary.xml.zst`), the others do.
+/// Classifies a file in `repodata`. It is immutable only if its name starts with a checksum (`0123…-primary.xml.zst`).
 fn repodata(name: &str) -> (Class, Option<Digest>) {
     match name.split_once('-').and_then(|(checksum, _)| Digest::by_length(checksum)) {
         Some(digest) => (Class::ImmutableMetadata, Some(digest)),
@@ -156,7 +157,7 @@ fn repodata(name: &str) -> (Class, Option<Digest>) {
     }
 }
 
-/// Recognises files that zypper and installers look for in a repository, besides `repodata`.
+/// Recognises the metadata outside `repodata` that zypper and installers request.
 fn yast(place: &Place<'_>) -> Found {
     let name = place.name.as_ref();
     let signed = name.strip_suffix(".asc").or_else(|| name.strip_suffix(".key")).unwrap_or(name);
@@ -164,14 +165,15 @@ fn yast(place: &Place<'_>) -> Found {
     let found = match signed {
         ".treeinfo" | "treeinfo" => true,
         "media" | "products" | "build" | "info.txt" | "directory.yast" => media,
-        // The name is anybody's; these are the folders that SUSE's repositories have.
+        // `content` is a common name, so it matches only in the directories that SUSE repositories use.
         "content" => matches!(&*place.parent, "suse" | "oss" | "non-oss"),
         _ => place.parent == "descr" && place.grandparent == "setup",
     };
     found.then_some((Class::MutableMetadata, None))
 }
 
-/// The lists of mirrors that dnf asks for: `/metalink?repo=…`, `/mirrorlist/RELEASE/REPO`, `/?release=…&arch=…&repo=…`.
+/// Recognises the mirror lists that dnf requests: `/metalink?repo=…`, `/mirrorlist/RELEASE/REPO` and
+/// `/?release=…&arch=…&repo=…`.
 fn mirror_list(place: &Place<'_>) -> Found {
     let by_query = match place.name.as_ref() {
         "metalink" | "mirrorlist" | "metalink.xml" => place.gives("repo"),
@@ -183,7 +185,8 @@ fn mirror_list(place: &Place<'_>) -> Found {
     (by_query || by_path && is_word(&place.name, "-_")).then_some((Class::MutableMetadata, None))
 }
 
-/// Files of a tree's folder `images`; pictures of the web lie in folders of that name, too.
+/// The files in an installation tree's `images` directory. Only these names match, because websites have such
+/// directories too.
 const IMAGES: [&str; 13] = [
     "boot.iso",
     "netinst.iso",

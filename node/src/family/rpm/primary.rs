@@ -1,4 +1,5 @@
-//! RPM's `primary.xml` (createrepo's; there is no written specification: librepo and createrepo_c read it like this).
+//! Parses `primary.xml`, the package index of RPM repositories. The format has no specification, so this follows
+//! librepo and createrepo_c.
 
 use std::io::{self, BufRead, Read};
 
@@ -10,16 +11,17 @@ use crate::family::package::{Package, Relations, algorithm, bad, checked, checke
 use crate::family::xml;
 use crate::family::xml::entity;
 
-/// How deep elements may lie in each other.
+/// Maximum nesting depth of XML elements.
 const DEPTH_MAX: usize = 32;
 
-/// Longest markup or text between two of them, in bytes; a description may be long.
+/// Maximum size of one XML tag or text node, in bytes. Package descriptions can be long.
 const EVENT_MAX: usize = 4 * 1024 * 1024;
 
-/// Bytes of what one package provides or needs; of more the rest is left out. A kernel's has some hundred thousand.
+/// Maximum size of each of a package's relationship lists, in bytes. Further entries are dropped. Kernel packages have
+/// several hundred kilobytes.
 const RELATIONS_MAX: usize = 2 * 1024 * 1024;
 
-/// A package as far as it has been read.
+/// The fields of a package that have been parsed so far.
 #[derive(Default)]
 struct Partial {
     name: String,
@@ -28,19 +30,19 @@ struct Partial {
     digest: Option<Digest>,
     size: Option<u64>,
     path: Option<String>,
-    /// It lies outside of the repository, by `xml:base`.
+    /// Whether `xml:base` places the package outside the repository.
     is_elsewhere: bool,
     relations: Relations,
     section: Section,
 }
 
-/// Which relations are being read.
+/// The relationship list that the parser is currently in.
 #[derive(Clone, Copy, Default)]
 enum Section {
     Provides,
     Requires,
     Recommends,
-    /// Conflicts, for one.
+    /// A list that is ignored, such as conflicts.
     #[default]
     Other,
 }
@@ -117,7 +119,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
     }
 }
 
-/// Fails before one event takes too much memory.
+/// A reader that fails before a single XML event can use too much memory.
 struct PerEvent<R> {
     input: R,
     left: usize,
@@ -146,7 +148,7 @@ impl<R: BufRead> BufRead for PerEvent<R> {
 }
 
 impl Partial {
-    /// An element inside a package; says whose text follows.
+    /// Handles a start tag inside a package. Returns the field that the element's text belongs to, if any.
     fn begin(&mut self, name: &str, element: &BytesStart<'_>) -> io::Result<Option<Text>> {
         let attribute = |name: &str| -> io::Result<Option<String>> {
             let value = xml::attribute(element, name)?;
@@ -178,7 +180,7 @@ impl Partial {
                 }
                 self.relate(self.section, &line);
             }
-            // Those that packages often need are listed here; the others are in a list of their own.
+            // `primary.xml` includes the files that packages commonly depend on. The rest are in `filelists.xml`.
             "file" => return Ok(Some(Text::File)),
             _ => {}
         }
@@ -186,7 +188,7 @@ impl Partial {
     }
 
     fn end(&mut self, text: Text, value: &str) {
-        // `format` has elements of the same names; what comes first is the package's own.
+        // Elements inside `format` can have the same names. The first occurrence is the package's own.
         let set = |place: &mut String| {
             if place.is_empty() {
                 value.clone_into(place);
@@ -217,12 +219,13 @@ impl Partial {
         }
     }
 
-    /// Nothing where it lies elsewhere or has no digest that is known here.
+    /// Returns the finished package, or `None` if it is outside the repository or lacks a supported digest, a size or a
+    /// valid path.
     fn finish(self) -> io::Result<Option<Package>> {
         let (Some(path), Some(digest), false) = (self.path, self.digest, self.is_elsewhere) else { return Ok(None) };
-        // Old repositories leave the length out; then there is no telling.
+        // Old repositories omit the size. Such packages are skipped.
         let Some(size) = self.size else { return Ok(None) };
-        // One that makes no sense is no reason to do without the others.
+        // Skip a package with an invalid path instead of rejecting the whole index.
         let Ok(path) = checked_package_path(&path) else { return Ok(None) };
         Ok(Some(Package {
             path,
@@ -236,7 +239,7 @@ impl Partial {
     }
 }
 
-/// `EPOCH:VERSION-RELEASE`; what is not there is left out, and so is an epoch of zero.
+/// Formats `EPOCH:VERSION-RELEASE`, omitting an empty or zero epoch and an empty release.
 fn evr(epoch: &str, version: &str, release: &str) -> String {
     let epoch = if epoch.is_empty() || epoch == "0" { String::new() } else { format!("{epoch}:") };
     let release = if release.is_empty() { String::new() } else { format!("-{release}") };

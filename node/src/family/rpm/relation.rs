@@ -1,9 +1,10 @@
-//! Relations of packages as `primary.xml` is kept here, one a line: `NAME`, `NAME >= EPOCH:VERSION-RELEASE`, or a rich dependency,
-//! `(a if b)`.
+//! Parses RPM dependencies as the `primary.xml` parser stores them, one per line: `NAME`, `NAME >=
+//! EPOCH:VERSION-RELEASE`, or a rich dependency such as `(a if b)`.
 
 use crate::family::relation::{Comparison, Need, Relation};
 
-/// How deep rich dependencies may lie in each other, and how many needs or alternatives one may become.
+/// Maximum nesting depth of a rich dependency. `RICH_MAX` limits how many dependencies or alternatives it can expand
+/// to.
 const RICH_DEPTH_MAX: usize = 8;
 const RICH_MAX: usize = 64;
 
@@ -15,7 +16,7 @@ pub(super) fn provided(text: &str) -> Vec<Relation<'_>> {
     text.lines().filter_map(relation).collect()
 }
 
-/// `NAME`, `NAME OP VERSION`; the name of a file may have spaces.
+/// Parses `NAME` or `NAME OP VERSION`. The name can contain spaces if it is a file path.
 fn relation(text: &str) -> Option<Relation<'_>> {
     let text = text.trim();
     let mut words = text.rsplitn(3, ' ');
@@ -24,7 +25,7 @@ fn relation(text: &str) -> Option<Relation<'_>> {
         _ => None,
     };
     let (name, bound) = bound.map_or((text, None), |(name, bound)| (name, Some(bound)));
-    // Features of rpm itself are no package's.
+    // `rpmlib(…)` refers to a feature of rpm itself, which no package provides.
     (!name.is_empty() && !name.starts_with("rpmlib(")).then(|| Relation { name, bounds: bound.into_iter().collect() })
 }
 
@@ -36,7 +37,8 @@ fn needs_of(line: &str) -> Vec<Need<'_>> {
     }
 }
 
-/// Reads a rich dependency after its opening parenthesis, up to the closing one: needs that all must be met.
+/// Parses a rich dependency from after its opening parenthesis to its closing one. Returns dependencies that must all
+/// be satisfied.
 fn rich<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Need<'t>>> {
     let mut needs = operand(text, depth)?;
     loop {
@@ -50,7 +52,7 @@ fn rich<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Need<'t>>> {
             "and" => needs.extend(right),
             "or" => needs = either(&needs, &right),
             "with" => with(&mut needs, &right),
-            // The need holds only for machines that have the other package.
+            // A conditional dependency depends on what the machine has installed, so treat it as optional.
             "if" | "unless" => needs.iter_mut().for_each(|need| need.is_optional = true),
             "else" => needs.extend(right.into_iter().map(|need| Need { is_optional: true, ..need })),
             "without" => {}
@@ -78,7 +80,7 @@ fn operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Need<'t>>> {
     (!name.is_empty()).then(|| vec![relation.into()])
 }
 
-/// A word that ends before a space, or before a parenthesis that it has not opened.
+/// Consumes the next word, which ends at whitespace or at an unmatched closing parenthesis.
 fn word<'t>(text: &mut &'t str) -> &'t str {
     let start = text.trim_start();
     let mut open = 0usize;
@@ -99,7 +101,7 @@ fn word<'t>(text: &mut &'t str) -> &'t str {
     word
 }
 
-/// All of `left` or all of `right`.
+/// Returns dependencies equivalent to "all of `left`, or all of `right`".
 fn either<'t>(left: &[Need<'t>], right: &[Need<'t>]) -> Vec<Need<'t>> {
     let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (a, b))).take(RICH_MAX + 1);
     let both = |(a, b): (&Need<'t>, &Need<'t>)| Need {
@@ -109,7 +111,8 @@ fn either<'t>(left: &[Need<'t>], right: &[Need<'t>]) -> Vec<Need<'t>> {
     pairs.map(both).collect()
 }
 
-/// One package is to be both: bounds of the same name are joined. Of two names the first is looked for.
+/// Handles `with`, which requires one package to satisfy both sides. Bounds on the same name are merged. If the names
+/// differ, only the left side is kept.
 fn with<'t>(left: &mut [Need<'t>], right: &[Need<'t>]) {
     if let ([Need { any_of: left, .. }], [Need { any_of: right, .. }]) = (left, right)
         && let ([left], [right]) = (&mut left[..], &right[..])

@@ -1,4 +1,4 @@
-//! `repomd.xml`, the root of an RPM repository.
+//! Parses `repomd.xml`, the top-level metadata of an RPM repository.
 
 use std::io;
 
@@ -61,7 +61,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
                         data.digest = digest_by.take().and_then(|by| Digest::from_hex(by, value));
                     }
                     ("size", Some(data)) => data.size = value.parse().ok(),
-                    // Some write fractions of a second.
+                    // Some repositories include fractional seconds.
                     ("timestamp", Some(data)) => {
                         data.made = value.split('.').next().and_then(|seconds| seconds.parse().ok());
                     }
@@ -79,7 +79,8 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
 impl Data {
     fn add_to(self, listing: &mut Listing) -> io::Result<()> {
         listing.made = listing.made.max(self.made);
-        // A file that lies elsewhere, or has a digest that is not known here, is left out. Old ones have no lengths.
+        // Skip files outside the repository or with an unsupported digest. The size is optional, because old
+        // repositories omit it.
         let (Some(path), Some(digest)) = (self.path.and_then(|path| checked_path(&path).ok()), self.digest) else {
             return Ok(());
         };

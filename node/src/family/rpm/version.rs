@@ -1,4 +1,4 @@
-//! RPM's order of versions.
+//! Compares RPM package versions.
 
 use std::cmp::Ordering;
 
@@ -9,7 +9,7 @@ pub(super) fn order(a: &str, b: &str) -> Ordering {
     Evr::of(a).order(&Evr::of(b), part)
 }
 
-/// A provision without a version fits any.
+/// Returns whether `version` satisfies the bound. In RPM, a name provided without a version satisfies every bound.
 pub(super) fn is_within(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_none_or(|version| comparison.fits(Evr::of(version).order_but_missing_release(&Evr::of(bound), part)))
 }
@@ -18,7 +18,8 @@ fn part(a: &[u8], b: &[u8]) -> Ordering {
     tokens(a).cmp(tokens(b))
 }
 
-/// The parts that are compared one by one, the least first. A caret is newer than the end of the version, a tilde older.
+/// A component of a version. The variants are declared in sort order, so a tilde is older than the end of the version
+/// and a caret is newer.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Token<'v> {
     Tilde,
@@ -28,7 +29,8 @@ enum Token<'v> {
     Number(Number<'v>),
 }
 
-/// `rpmvercmp`: runs of letters or digits; everything else only separates them.
+/// Splits a version as `rpmvercmp` does, into tildes, carets and runs of letters or digits. All other characters are
+/// separators.
 fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
     let mut has_ended = false;
     std::iter::from_fn(move || {
@@ -57,7 +59,7 @@ mod tests {
 
     #[test]
     fn orders() {
-        // Those of rpm's own test suite that are hard, in one line.
+        // These are the difficult cases from rpm's own test suite, arranged in ascending order.
         ascending(
             order,
             &[
