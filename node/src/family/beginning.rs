@@ -61,7 +61,7 @@ mod tests {
     const PAGE: &[u8] = b"<!DOCTYPE html>\n<html><body>Please log in</body></html>";
 
     #[test]
-    fn what_begins_as_it_should() {
+    fn body_with_expected_magic_bytes_is_accepted() {
         for (path, first) in [
             ("/a-1-1.x86_64.rpm", &b"\xed\xab\xee\xdb\x03\0"[..]),
             ("/a-1_2.x86_64.drpm", b"drpm\0"),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_something_else() {
+    fn html_page_or_wrong_magic_bytes_are_rejected() {
         for (path, first) in [
             ("/a-1-1.x86_64.rpm", PAGE),
             ("/a_1_amd64.deb", b"404 Not Found"),
@@ -116,7 +116,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_are_looked_at(bytes in "(<!--|-->|<\\?|\\?>|<html|\\PC){0,40}", cut in 0..200_usize) {
+        fn arbitrary_first_bytes_do_not_panic(bytes in "(<!--|-->|<\\?|\\?>|<html|\\PC){0,40}", cut in 0..200_usize) {
             let url = Url::parse("http://example.org/repodata/repomd.xml").unwrap();
             can_be(&url, &bytes.as_bytes()[..cut.min(bytes.len())]);
         }

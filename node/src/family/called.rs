@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_stay_while_the_content_changes() {
+    fn file_names_without_a_version_are_detected() {
         for (file, expected) in [
             ("app_amd64.deb", false),
             ("chrome-stable_current_amd64.deb", false),
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn all_versions_of_a_package_are_called_the_same() {
+    fn package_name_and_architecture_come_from_file_name() {
         for (path, expected) in [
             ("Packages/v/vlc-plugins-base-3.0.21-9.fc41.x86_64.rpm", Some("vlc-plugins-base:x86_64")),
             ("pool/main/g/g++-12/g++-12_12.2.0-14_amd64.deb", Some("g++-12:amd64")),

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_of_needs() {
+    fn dependency_syntax_of_every_family_is_parsed() {
         for (family, text, expected) in [
             (Family::Rpm, "bash\nrpmlib(X) <= 4.0-1\n/usr/bin/a b", &["bash", "/usr/bin/a b"][..]),
             (Family::Rpm, "libc.so.6(GLIBC_2.34)(64bit)", &["libc.so.6(GLIBC_2.34)(64bit)"]),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_provided_meets_needs() {
+    fn provided_name_satisfies_dependency_within_its_bounds() {
         for (family, provided_text, need, expected) in [
             (Family::Rpm, "foo = 1.2-3", "foo = 1.2", true),
             (Family::Rpm, "foo = 1.2-3", "foo > 1.2", false),
@@ -240,7 +240,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read(text in prop_oneof!["[a-c()<>=~,|! \n0-9:@.]{0,60}", "(\\(|a|b >= 1| or | and | with | if | else |\\)){0,30}", any::<String>()]) {
+        fn arbitrary_text_never_yields_empty_names(text in prop_oneof!["[a-c()<>=~,|! \n0-9:@.]{0,60}", "(\\(|a|b >= 1| or | and | with | if | else |\\)){0,30}", any::<String>()]) {
             for of in Family::ALL.iter().filter_map(|family| family.metadata()) {
                 for need in needs(of, &text) {
                     prop_assert!(!need.any_of.is_empty() && need.any_of.iter().all(|relation| !relation.name.is_empty()));

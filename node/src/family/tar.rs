@@ -184,7 +184,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn files_of_all_forms() {
+    fn regular_files_are_read_with_ustar_pax_and_gnu_names() {
         let long = "long/".repeat(50);
         let pax = format!("path={long}pax\n");
         let pax = format!("{} {pax}", pax.len() + 4);
@@ -215,7 +215,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_damaged_is_no_archive() {
+    fn corrupt_archive_is_rejected() {
         let right = archive(&[("a", "text"), ("b", "more")]);
         assert_eq!(read(&right).unwrap().len(), 2);
         for end in [1, 511, 513, 600, 1025, 1500] {

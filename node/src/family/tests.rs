@@ -13,7 +13,7 @@ pub(crate) fn real_urls() -> Vec<(Url, Class)> {
 }
 
 #[test]
-fn real_urls_are_told_apart() {
+fn real_urls_get_expected_class_and_family() {
     for ((url, _), (path, class, family, digest)) in real_urls().into_iter().zip(REAL) {
         let got = classify(&url);
         assert_eq!((got.class, got.family, got.digest.is_some()), (*class, *family, *digest), "{path}");
@@ -154,7 +154,7 @@ const REAL: &[(&str, Class, Option<Family>, bool)] = &[
 ];
 
 #[test]
-fn countme_names_nothing_where_dnf_asks_for_mirrors() {
+fn countme_is_removed_only_from_mirror_list_cache_keys() {
     for (url, key) in [
         ("http://example.org/metalink?repo=f41&arch=x&countme=3", "http://example.org/metalink?repo=f41&arch=x"),
         ("http://example.org/mirrorlist/9/baseos?countme=1", "http://example.org/mirrorlist/9/baseos"),

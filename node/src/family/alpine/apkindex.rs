@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_is_no_list() {
+    fn malformed_index_is_rejected() {
         let text =
             "P:a\nV:1\n\nP:a\nV:1\nS:x\n\nP:../a\nV:1\nS:1\n\nP:a/b\nV:1\nS:1\n\nP:\u{0}\nV:1\nS:1\n\nP:b\nV:1\nS:1\n";
         assert_eq!(listed(text).unwrap().len(), 1, "one that makes no sense costs no other");

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_that_begin_with_others() {
+    fn tilde_bound_matches_versions_with_that_prefix() {
         let begins = |version, prefix| is_within(Some(version), BeginsWith, prefix);
         assert!(begins("1.2.3-r0", "1.2") && begins("1.2-r1", "1.2-r1") && begins("3.12.1_p1", "3"));
         assert!(!begins("1.20", "1.2") && !begins("1.2", "1.2.0") && !begins("1.2-r11", "1.2-r1"));

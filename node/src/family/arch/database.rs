@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_is_no_list() {
+    fn malformed_index_is_rejected() {
         let right = desc("");
         let odd = [("%CSIZE%\n7\n", ""), ("\n7\n", "\n-7\n"), ("a-1:1.0-1-x86_64", "../a")];
         for (part, instead) in odd {

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_nobody_names_does_not_count() {
+    fn release_is_ignored_when_one_side_omits_it() {
         assert!(is_within(Some("1:1.2-3"), Equal, "1:1.2") && is_within(Some("1.3-1"), Greater, "1.2"));
     }
 }

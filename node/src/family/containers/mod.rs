@@ -91,7 +91,7 @@ mod tests {
     use crate::family::{Family, classify};
 
     #[test]
-    fn what_a_digest_names_never_changes() {
+    fn only_registry_paths_with_a_digest_are_immutable() {
         let sha = "0123456789abcdef".repeat(4);
         let classified = |path: &str| {
             let url = Url::parse(&format!("https://registry.example.org{}", path.replace("SHA", &sha))).unwrap();

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn one_odd_path_costs_no_other_package() {
+    fn invalid_entry_is_skipped_and_other_packages_are_kept() {
         let without = format!("Filename: x.deb\nSHA256: {SHA}\n\nFilename: y.deb\nSize: -1\nSHA256: {SHA}\n\n");
         let paths = ["../../etc/passwd", "./a.deb", "pool//b.deb", "c/./d.deb", "a/../../e.deb", "./"];
         let text: String = paths.iter().map(|path| format!("Filename: {path}\nSize: 1\nSHA256: {SHA}\n\n")).collect();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_is_no_list() {
+    fn malformed_index_is_rejected() {
         for text in [
             "no field\n".to_owned(),
             " continues nothing\n".to_owned(),

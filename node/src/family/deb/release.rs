@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_by_sha512_alone() {
+    fn release_with_only_sha512_provides_index_digests() {
         let text = format!("Suite: s\nSHA512:\n {} 5 main/binary-amd64/Packages.bz2\n", "b".repeat(128));
         let listing = read(text.as_bytes()).unwrap();
         let algorithms: Vec<_> = listing.digests().map(Digest::algorithm).collect();
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_as_they_are_written() {
+    fn utc_dates_are_parsed_in_all_common_spellings() {
         for text in [
             "Sat, 09 Nov 2024 09:11:12 UTC",
             "Sat, 09 Nov 2024 09:11:12 GMT",

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_of_sums() {
+    fn gnu_and_bsd_checksum_files_are_parsed() {
         let (sha512, sha1) = ([SHA, SHA].concat(), &SHA[..40]);
         for (text, expected) in [
             (format!("{SHA}  a.iso\n{SHA} *b c.iso\n"), vec![("a.iso", "sha256"), ("b c.iso", "sha256")]),
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_treeinfo() {
+    fn treeinfo_provides_checksums_for_installer_files_only() {
         let text = format!(
             "[checksums]\nimages/boot.iso = sha256:{SHA}\nimages/pxeboot/vmlinuz=sha256:{SHA}\nrepodata/repomd.xml = sha256:{SHA}\n\n\
              [general]\n; WARNING.0 = old\narch = x86_64\n\n[images-xen]\nkernel = images/pxeboot/vmlinuz\n"
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_such_list_promises_nothing() {
+    fn malformed_checksum_file_is_rejected() {
         let (gnu, ini) = (format!("{SHA}  a.iso\n"), format!("[checksums]\na.iso = sha256:{SHA}\n"));
         let broken = |text: &str| {
             [

@@ -181,7 +181,7 @@ const NOT_OURS: &[&str] = &[
 ];
 
 #[test]
-fn what_machines_are_installed_with() {
+fn installer_files_are_recognised_with_their_checksum_file() {
     for (path, family, list) in INSTALLERS {
         let got = classify(&url(path));
         assert_eq!(
@@ -194,7 +194,7 @@ fn what_machines_are_installed_with() {
 }
 
 #[test]
-fn lists_of_digests_and_what_belongs_to_them() {
+fn checksum_files_and_signatures_are_mutable_metadata() {
     for (path, is_list) in LISTS.iter().map(|path| (path, true)).chain(METADATA.iter().map(|path| (path, false))) {
         let got = classify(&url(path));
         assert_eq!((got.class, got.is_installer), (Class::MutableMetadata, false), "{path}");
@@ -203,7 +203,7 @@ fn lists_of_digests_and_what_belongs_to_them() {
 }
 
 #[test]
-fn what_is_somebody_elses() {
+fn lookalike_paths_are_not_installer_files() {
     for path in NOT_OURS {
         assert_eq!(classify(&url(path)).class, Class::Other, "{path}");
         assert_eq!((lists_digests(&url(path)), digest_list(&url(path))), (false, None), "{path}");

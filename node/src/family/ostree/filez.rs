@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn however_it_is_packed_it_has_one_name() {
+    fn checksum_is_independent_of_compression_and_chunking() {
         let expected = name(&hello(9), usize::MAX);
         assert_eq!(expected.as_deref(), Some(HELLO));
         for (level, piece) in [(0, 1), (0, 7), (1, 100), (6, 26), (9, 1)] {
@@ -180,7 +180,7 @@ mod tests {
     const HELLO: &str = "2a08ab8d9295f53fa3fab5e07b999f16ddf323639bd9398129e900778587827d";
 
     #[test]
-    fn what_is_not_whole_has_no_name() {
+    fn truncated_or_corrupt_object_does_not_verify() {
         let whole = hello(1);
         for cut in [0, 3, 8, 20, 34, whole.len() / 2, whole.len() - 1] {
             assert_eq!(name(&whole[..cut], 10), None, "{cut} bytes");
@@ -200,7 +200,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_are_read(bytes in proptest::collection::vec(0_u8..=255, 0..300), length in 0_u8..64) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(0_u8..=255, 0..300), length in 0_u8..64) {
             name(&bytes, 17);
             name(&[&[0, 0, 0, length, 0, 0, 0, 0][..], &bytes].concat(), 17);
         }

@@ -76,7 +76,7 @@ mod tests {
     use crate::family::{Family, classify};
 
     #[test]
-    fn what_is_kept_of_a_repository() {
+    fn only_objects_and_delta_parts_are_cacheable() {
         let rest = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcd";
         let classified = |path: &str| {
             let url = Url::parse(&format!("https://example.org/repo/{}", path.replace("REST", rest))).unwrap();

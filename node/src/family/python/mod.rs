@@ -71,7 +71,7 @@ mod tests {
     use crate::family::{Family, classify};
 
     #[test]
-    fn files_by_their_own_digests_and_wheels() {
+    fn wheels_and_digest_addressed_files_are_recognised() {
         let rest = "cda7".repeat(15);
         let classified = |path: &str| {
             let url = Url::parse(&format!("https://example.org/{}", path.replace("REST", &rest))).unwrap();

@@ -281,7 +281,7 @@ mod tests {
     const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     #[test]
-    fn a_package() {
+    fn package_fields_and_relations_are_parsed() {
         let text = package(&format!(
             r#"<name>a&amp;b</name><arch>x86_64</arch><version epoch="2" ver="1.0~rc1^git" rel="3.fc41"/>
             <checksum type="sha256" pkgid="YES">{SHA}</checksum><summary>A &lt;b> <![CDATA[c]]></summary>
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_nothing_of_a_file_is_passed_over() {
+    fn external_or_unverifiable_package_is_skipped() {
         let checksum = format!(r#"<checksum type="sha256">{SHA}</checksum>"#);
         for inside in [
             format!(r#"{checksum}<size package="1"/><location xml:base="http://example.org/" href="a.rpm"/>"#),
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_end_is_given_up() {
+    fn endless_element_fails_after_bounded_read() {
         struct Counted<R>(R, usize);
         impl<R: Read> Read for Counted<R> {
             fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_is_no_list() {
+    fn malformed_index_is_rejected() {
         let right =
             package(&format!(r#"<checksum type="sha256">{SHA}</checksum><size package="1"/><location href="a.rpm"/>"#));
         assert_eq!(listed(&right).unwrap().len(), 1);

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_nobody_names_does_not_count() {
+    fn release_is_ignored_when_one_side_omits_it() {
         for (version, comparison, bound, expected) in [
             ("1.2-3", Equal, "1.2", true),
             ("1.2", Equal, "1.2-3", true),
