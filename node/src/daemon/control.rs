@@ -1,4 +1,4 @@
-//! The control socket: the same answers as under `/-/` by TCP, and orders besides.
+//! The Unix control socket. It serves the same endpoints as `/-/` over TCP, and also accepts administrative commands.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
             format!("cannot make {}: choose another place with --socket or IMIRROR_SOCKET", folder.display())
         })?;
     }
-    // Another node may have it although its folders are others.
+    // Another node can be using this socket even if it has different state and cache directories.
     anyhow::ensure!(
         std::os::unix::net::UnixStream::connect(path).is_err(),
         "another imirror answers at the control socket {}: choose another with --socket or IMIRROR_SOCKET",
@@ -57,7 +57,7 @@ pub(super) async fn serve(listener: UnixListener, parts: Arc<Parts>, mut stoppin
                 _ = connection.as_mut() => return,
                 _ = stopping.wait_for(|stop| *stop) => {}
             }
-            // Clients that wait here for the end of the node learn of it when their connection closes.
+            // Close the connection on shutdown. That is how a client that waits here learns that the node has stopped.
             connection.as_mut().graceful_shutdown();
             let _ = connection.await;
         });

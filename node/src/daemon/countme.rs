@@ -1,5 +1,8 @@
-//! Distributions count their machines: once a week dnf adds `countme=N` when it requests a list of mirrors (see `countme` in dnf.conf(5)). A client with a
-//! base URL at this node requests no list, so the node counts it instead.
+//! Sends dnf's weekly `countme` request on behalf of clients.
+//!
+//! Distributions count their installations through the `countme=N` parameter, which dnf adds to one mirror list request
+//! per week (see `countme` in dnf.conf(5)). A client whose base URL points at this node never requests the mirror list,
+//! so it would not be counted otherwise.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,20 +20,20 @@ use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 use crate::upstream::{Patience, Request, Upstreams};
 
-/// Weeks begin on a Monday at midnight UTC; the first one did so many seconds after 1970.
+/// The length of a week in seconds. Weeks start on Monday at 00:00 UTC, the first of them at `FIRST_MONDAY`.
 const WEEK: u64 = 7 * 24 * 3600;
 const FIRST_MONDAY: u64 = 4 * 24 * 3600;
 
-/// `N` says how long a machine has been known. It grows after this many weeks.
+/// The ages of a machine, in weeks, at which the `N` in `countme=N` increases by one.
 const STEPS: [u64; 3] = [2, 5, 25];
 
-/// Most clients that are remembered. Those that have not been seen for longest are forgotten first.
+/// The maximum number of remembered clients. Those that were counted longest ago are dropped first.
 const KNOWN_MAX: usize = 16 * 1024;
 
-/// Most requests at the same time. A client that is left out is counted at its next request.
+/// The maximum number of concurrent `countme` requests. A client that is skipped is counted on its next request.
 const ASKING_MAX: usize = 4;
 
-/// In which weeks a client of a repository was counted.
+/// The first and the most recent week in which a client was counted for a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Weeks {
     first: u64,
@@ -48,7 +51,7 @@ pub(super) struct Census {
 }
 
 impl Census {
-    /// Loads the counts of an earlier run. Blocks.
+    /// Loads the state that an earlier run saved. Blocks on the disk.
     pub(super) fn open(upstreams: Upstreams, file: PathBuf, clock: Clock) -> Self {
         let known = read(&std::fs::read_to_string(&file).unwrap_or_default());
         Self {
@@ -60,7 +63,8 @@ impl Census {
         }
     }
 
-    /// A client has requested the root of the repository with this list. It does not wait for the count.
+    /// Counts a dnf client that has requested the top-level metadata of the repository with the mirror list `list`, at
+    /// most once per week. The `countme` request runs in the background, so the client is not delayed.
     pub(super) fn note(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf(agent)) else { return };
         let Ok(permit) = self.asking.clone().try_acquire_owned() else { return };
@@ -79,7 +83,7 @@ impl Census {
         tasks::spawn("countme", async move {
             if let Err(fault) = upstreams.fetch(request).await {
                 tracing::debug!(%fault, "a client could not be counted");
-                // It is counted at its next request.
+                // Revert the entry, so that the client is counted on its next request.
                 let last = before.map_or(0, |weeks| weeks.last);
                 open(&known).entry(key).and_modify(|weeks| weeks.last = last);
             }
@@ -104,7 +108,7 @@ fn week(now: Timestamp) -> u64 {
     now.unix_seconds().saturating_sub(FIRST_MONDAY) / WEEK
 }
 
-/// The `N` of a machine that has been known for this many weeks: 1 to 4.
+/// Returns the `countme` value, from 1 to 4, for a machine that has been known for `weeks` weeks.
 fn step(weeks: u64) -> usize {
     1 + STEPS.iter().filter(|step| weeks >= **step).count()
 }
@@ -157,7 +161,7 @@ mod tests {
     fn a_machine_is_told_by_how_long_it_has_been_known() {
         let steps: Vec<_> = [0, 1, 2, 4, 5, 24, 25, 1000].map(step).to_vec();
         assert_eq!(steps, [1, 1, 2, 2, 3, 3, 4, 4]);
-        // Sunday the 20th of December 2026, a second before midnight, and after it.
+        // This is the last second of Sunday, 20 December 2026. A new week starts one second later.
         let sunday = Timestamp(1_797_811_199_000);
         assert_eq!(week(Timestamp(sunday.0 + 1000)), week(sunday) + 1);
     }

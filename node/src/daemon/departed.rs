@@ -1,4 +1,4 @@
-//! Nodes that were in the site lately: whoever looks for a node that has failed must not have to know which one is missing.
+//! Remembers recent members of the site, so that the status can name a failed node instead of just omitting it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::telemetry::status::Gone;
 
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 
-/// Every node that was there within the last day, and when it was last seen.
+/// The nodes that were seen within the last day, each with the time when it was last seen.
 #[derive(Default)]
 pub(super) struct Departed(Mutex<BTreeMap<NodeId, Seen>>);
 
@@ -24,8 +24,8 @@ struct Seen {
 }
 
 impl Departed {
-    /// Takes note of the nodes that are there now, and returns those that are missing: neither there nor gone with a goodbye. To be called every
-    /// few seconds.
+    /// Records the nodes that are present, and returns those that have disappeared without announcing a shutdown. Call
+    /// this every few seconds.
     pub(super) fn look(
         &self,
         present: &[MemberStatus],
@@ -43,7 +43,7 @@ impl Departed {
     fn update(&self, present: BTreeMap<NodeId, Seen>, has_left: impl Fn(NodeId) -> bool, now: Timestamp) -> Vec<Gone> {
         let mut seen = self.0.lock();
         seen.retain(|node, _| !has_left(*node));
-        // A machine that was set up anew has another identity.
+        // A reinstalled machine has a new identity, so drop old entries whose address a present node now uses.
         seen.retain(|_, it| now.since(it.at) < REMEMBERED && present.values().all(|other| other.address != it.address));
         seen.extend(present.iter().map(|(node, it)| (*node, it.clone())));
         let is_gone = |node: &NodeId| !present.contains_key(node);

@@ -1,4 +1,5 @@
-//! Leaving without a loss: what only this node has goes to others, then it may be stopped.
+//! Drains a node. Objects that only this node has are copied to its peers, so that it can be stopped without the site
+//! losing cached content.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -17,26 +18,27 @@ use crate::os::tasks;
 use crate::store::Store;
 use crate::telemetry::status::Drain;
 
-/// Objects that are offered to others at the same time.
+/// The maximum number of objects that are offered to peers concurrently.
 const OFFERED_MAX: usize = 32;
 
-/// Objects that land while the node leaves and are handed over, too; further ones are not.
+/// The maximum number of objects that are cached during a drain and still handed over. Any further ones are skipped.
 const ARRIVED_MAX: usize = 256 * 1024;
 
-/// The node is leaving, or not.
+/// The state of the drain, if one is in progress.
 #[derive(Clone, Default)]
 pub(super) struct Leaving(Arc<Mutex<Option<UnderWay>>>);
 
 struct UnderWay {
     so_far: Drain,
     work: AbortHandle,
-    /// Objects that have landed since it began: the pass over all stored objects leaves them out, so that nothing is counted twice.
+    /// The objects that were cached after the drain started. The scan of the store skips them, so that none is counted
+    /// twice.
     arrived: BTreeSet<KeyHash>,
     arrivals: mpsc::UnboundedSender<KeyHash>,
 }
 
 impl Leaving {
-    /// Begins, unless that has been done; says how far it has come.
+    /// Starts a drain unless one is already in progress, and returns its progress.
     pub(super) fn begin(&self, store: &Store, downloads: &Downloads, site: &Site) -> Drain {
         let mut state = self.state();
         if let Some(under_way) = &*state {
@@ -51,12 +53,12 @@ impl Leaving {
         so_far
     }
 
-    /// How far it has come.
+    /// Returns the progress of the drain, or `None` if the node is not draining.
     pub(super) fn so_far(&self) -> Option<Drain> {
         self.state().as_ref().map(|under_way| under_way.so_far)
     }
 
-    /// The node stays.
+    /// Cancels the drain.
     pub(super) fn end(&self, site: &Site) {
         if let Some(under_way) = self.state().take() {
             under_way.work.abort();
@@ -64,14 +66,14 @@ impl Leaving {
         }
     }
 
-    /// The store has something that it had not.
+    /// Queues a newly cached object for handover if the node is draining.
     pub(super) fn arrived(&self, key: KeyHash) {
         if let Some(under_way) = &mut *self.state()
             && under_way.arrived.len() < ARRIVED_MAX
             && under_way.arrived.insert(key)
         {
             under_way.so_far.objects_total += 1;
-            // Fails when the work has been ended.
+            // Sending fails only if the drain task has ended.
             let _ = under_way.arrivals.send(key);
         }
     }
@@ -80,8 +82,8 @@ impl Leaving {
         self.state().as_ref().is_some_and(|under_way| under_way.arrived.contains(key))
     }
 
-    /// Hands over what is stored, then the downloads that are in progress at that time; from then on the node can be stopped. Later downloads are
-    /// handed over, too.
+    /// Offers all cached objects to peers, then waits for the downloads in progress and offers those too. At that point
+    /// the drain is reported as finished, but objects that are cached later are still handed over.
     async fn hand_over(
         self,
         store: Store,
@@ -113,14 +115,15 @@ impl Leaving {
         }
     }
 
-    /// The keys of all that is stored, as they are asked for.
+    /// Streams the keys of all cached repository content through a bounded channel.
     fn read_all(&self, store: Store) -> mpsc::Receiver<KeyHash> {
         let (found, keys) = mpsc::channel(OFFERED_MAX);
         let leaving = self.clone();
         tasks::blocking("what is stored", move || {
             let told = store.each(|entry| {
                 if entry.class.is_ours() && !leaving.has_arrived(&entry.key) {
-                    // Fails when nobody hands over any more; then the rest is read in vain, which is short.
+                    // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not
+                    // take long.
                     let _ = found.blocking_send(entry.key);
                 }
             });
@@ -146,7 +149,7 @@ impl Leaving {
         if let Some(under_way) = &mut *self.state() {
             let so_far = &mut under_way.so_far;
             so_far.objects += 1;
-            // One that is stored under several names counts as often here.
+            // An object with several keys is counted once per key, so the count can exceed the initial total.
             so_far.objects_total = so_far.objects_total.max(so_far.objects);
             so_far.handed += u64::from(offered == Offered::Taken);
             so_far.left += u64::from(offered == Offered::Left);
@@ -160,7 +163,7 @@ impl Leaving {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Offered {
-    /// Others have it anyway.
+    /// A peer already has a copy.
     Needless,
     Taken,
     Left,
@@ -172,7 +175,7 @@ async fn offer(site: &Site, key: KeyHash) -> Offered {
     }
     match site.offer(&key).await {
         Some(_) => Offered::Taken,
-        // It may have been copied for another reason meanwhile.
+        // A peer may have copied the object for another reason in the meantime.
         None if site.copies_elsewhere(&key) > 0 => Offered::Needless,
         None => Offered::Left,
     }

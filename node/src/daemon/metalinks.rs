@@ -1,5 +1,8 @@
-//! Fetches the lists of mirrors that the configuration or a client names, once an hour while they are used, and keeps them on disk for a start without
-//! a network. The last list stays in use when a new one cannot be fetched.
+//! Fetches the mirror lists that are named in the configuration or by clients, and refreshes them hourly while they are
+//! in use.
+//!
+//! The lists are saved to disk, so that the node can start without a network. If a refresh fails, the previous list
+//! stays in use.
 
 use std::collections::BTreeSet;
 use std::fs::DirEntry;
@@ -22,39 +25,42 @@ use crate::repository::metalink::{self, MirrorList};
 use crate::repository::{Attempts, Configured, Repository};
 use crate::upstream::{Patience, Request, Upstreams};
 
-/// Longest list in bytes; those of the large distributions have some 50 KiB.
+/// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
 const DOCUMENT_MAX: usize = 1024 * 1024;
 
 const REFRESHED_EVERY: Duration = Duration::from_secs(3600);
 const TRIED_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// How often it checks which lists are due.
+/// The interval between checks for mirror lists that are due for a refresh.
 const LOOKED_AT_EVERY: Duration = Duration::from_secs(30);
 
-/// A list that no client has used for this long is fetched again only on request.
+/// A mirror list that no client has used for this long is no longer refreshed automatically.
 const USED_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// The digests that a client gets are no older than this, if upstream answers: the client checks its next download against them.
+/// The maximum age of the metalink digests served to a client while upstream is reachable. They must be recent, because
+/// the client verifies its next download against them.
 const DIGESTS_FRESH: Duration = Duration::from_secs(60);
 const DIGESTS_WAIT: Duration = Duration::from_secs(5);
 
-/// How long a starting node waits for the list of a configured repository without mirrors.
+/// How long startup waits for the mirror lists of configured repositories that have no mirrors yet.
 const FIRST_WAIT: Duration = Duration::from_secs(5);
 
-/// A client that names a new list waits this long: less than package managers do.
+/// How long a client waits for a mirror list that has not been fetched before. This is shorter than the timeouts of
+/// package managers.
 const UNKNOWN_WAIT: Duration = Duration::from_secs(25);
 const UNKNOWN_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// The first lines of a stored list. A line for each mirror follows, as in earlier versions.
+/// The prefixes of the header lines in a saved mirror list. The remaining lines contain one mirror each, which is
+/// compatible with the format of older versions.
 const OF_LIST: &str = "#list ";
 const OF_ROOT: &str = "#root ";
 
 pub(super) struct Metalinks {
     repos: Arc<Configured>,
     upstreams: Upstreams,
-    /// One file for each list.
+    /// The directory for saved mirror lists, with one file per list.
     folder: PathBuf,
-    /// Changes when all lists are to be fetched now.
+    /// Signals the background task to refresh all mirror lists immediately.
     hurry: watch::Sender<()>,
     clock: Clock,
 }
@@ -64,7 +70,8 @@ impl Metalinks {
         Arc::new(Self { repos, upstreams, folder, hurry: watch::Sender::default(), clock })
     }
 
-    /// Starts. Returns when the list of each configured repository has been fetched or has failed.
+    /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `FIRST_WAIT` for
+    /// configured repositories that have no mirrors yet.
     pub(super) async fn start(self: &Arc<Self>) {
         self.load().await;
         let now = self.clock.now();
@@ -74,7 +81,7 @@ impl Metalinks {
         tasks::spawn("lists of mirrors", self.clone().keep());
     }
 
-    /// Fetches all lists now.
+    /// Triggers an immediate refresh of all mirror lists.
     pub(super) fn refresh(&self) {
         self.hurry.send_replace(());
     }
@@ -94,7 +101,7 @@ impl Metalinks {
         }
     }
 
-    /// Starts to fetch the wanted lists that are not being fetched.
+    /// Starts a refresh of each mirror list that `is_wanted` selects, unless one is already in progress.
     fn renew_all(
         self: &Arc<Self>,
         is_wanted: impl Fn(&Repository, Attempts) -> bool,
@@ -108,10 +115,11 @@ impl Metalinks {
         wanted.map(begin).collect()
     }
 
-    /// The repository whose mirrors the list at this URL names.
+    /// Returns the repository for the mirror list at this URL, and fetches the list first if it has no mirrors yet. If
+    /// the fetch fails, the returned repository has no mirrors and holds the error.
     ///
     /// # Errors
-    /// Its keys would be those of another list. If the list cannot be fetched, the repository has no mirrors and says why.
+    /// Fails if the repository's cache keys would collide with those of another mirror list.
     pub(super) async fn follow(self: &Arc<Self>, list: &Url) -> Result<Arc<Repository>, Fault> {
         let repo = self.repos.follow(list, self.clock.now())?;
         if repo.mirrors().is_empty() {
@@ -120,7 +128,8 @@ impl Metalinks {
         Ok(repo)
     }
 
-    /// Fetches a list again unless that has just been done. If it takes too long, the last list stays in use.
+    /// Refreshes a mirror list unless that was attempted within `DIGESTS_FRESH`. If the refresh takes longer than
+    /// `DIGESTS_WAIT`, the caller continues with the previous list.
     pub(super) async fn freshen(self: &Arc<Self>, repo: &Arc<Repository>) {
         if repo.list().is_some_and(|list| self.upstreams.down(list).is_none()) {
             self.wait_for(repo, DIGESTS_FRESH, DIGESTS_WAIT).await;
@@ -130,11 +139,11 @@ impl Metalinks {
     async fn wait_for(self: &Arc<Self>, repo: &Arc<Repository>, unless_within: Duration, patience: Duration) {
         let (lists, repo) = (self.clone(), repo.clone());
         let renewal = async move { lists.renew(&repo, unless_within).await };
-        // The download goes on when the client gives up: others want the list, too.
+        // The download continues after this client stops waiting, because other clients need the list too.
         let _ = tokio::time::timeout(patience, tasks::see_through("list of mirrors", renewal)).await;
     }
 
-    /// Fetches a list unless it was tried within this time.
+    /// Fetches a repository's mirror list, unless the last attempt was less than `unless_within` ago.
     async fn renew(&self, repo: &Repository, unless_within: Duration) {
         let Some(url) = repo.list() else { return };
         let mut attempts = repo.attempts.lock().await;
@@ -181,14 +190,14 @@ impl Metalinks {
         })
     }
 
-    /// Loads the lists of an earlier run.
+    /// Loads the mirror lists that an earlier run saved.
     async fn load(&self) {
         let folder = self.folder.clone();
         let Ok(kept) = tasks::blocking("load lists of mirrors", move || kept_in(&folder)).await else { return };
         let configured = self.repos.with_lists();
         for Kept { name, text, at } in kept {
             let (url, list) = read_kept(&text);
-            // Earlier versions did not store the URL of the list.
+            // Match by file name first, because older versions did not save the URL of the list.
             let is_its = |repo: &&Arc<Repository>| repo.list().is_some_and(|list| file_name(list) == name);
             let repo = configured.iter().find(is_its).cloned();
             if let Some(repo) = repo.or_else(|| self.repos.follow(&url?, at).ok()) {
@@ -214,12 +223,13 @@ impl Metalinks {
     }
 }
 
-/// Made of the URL, because the configuration may give a repository another list.
+/// Returns the file name for a saved mirror list. It is derived from the URL rather than from the repository name,
+/// because the configuration can assign a different list to a repository.
 fn file_name(list: &Url) -> String {
     format!("{:?}", list.key_hash())
 }
 
-/// A list as it is kept on disk.
+/// Serialises a mirror list into its on-disk format.
 fn kept(url: &Url, list: &MirrorList) -> String {
     let root = list.root.as_ref().and_then(|root| serde_json::to_string(root).ok());
     let root = root.map(|root| format!("{OF_ROOT}{root}\n")).unwrap_or_default();
@@ -234,11 +244,11 @@ fn read_kept(text: &str) -> (Option<Url>, MirrorList) {
     (said(OF_LIST).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, root })
 }
 
-/// A file that an earlier run has left.
+/// A mirror list file that an earlier run saved.
 struct Kept {
     name: String,
     text: String,
-    /// When it was written.
+    /// The modification time of the file.
     at: Timestamp,
 }
 
@@ -251,7 +261,7 @@ fn kept_in(folder: &Path) -> Vec<Kept> {
     std::fs::read_dir(folder).into_iter().flatten().flatten().filter_map(read).collect()
 }
 
-/// Deletes the lists that are no longer used.
+/// Deletes the saved mirror lists that are not in `known`.
 fn sweep(folder: &Path, known: &BTreeSet<String>) -> io::Result<()> {
     for file in std::fs::read_dir(folder)?.flatten() {
         if !file.file_name().to_str().is_some_and(|name| known.contains(name) || name.ends_with(".new")) {
@@ -265,7 +275,7 @@ fn is_due(attempts: Attempts, now: Timestamp) -> bool {
     attempts.last.is_none_or(|last| now.since(last) >= pause(attempts.failures))
 }
 
-/// Time until the next attempt, after this many consecutive failures.
+/// Returns the delay before the next refresh, given the number of consecutive failures.
 fn pause(failures: u32) -> Duration {
     match failures {
         0 => REFRESHED_EVERY,
@@ -295,7 +305,7 @@ mod tests {
             let read = MirrorList { mirrors: mirrors.clone(), root };
             assert_eq!(read_kept(&kept(&list, &read)), (Some(list.clone()), read));
         }
-        // As earlier versions have left it, and damaged.
+        // A file from an older version and a corrupt file must both be handled.
         let earlier = "https://one.example.org/lab\nhttp://two.example.org/\n";
         assert_eq!(read_kept(earlier), (None, MirrorList { mirrors, root: None }));
         assert_eq!(read_kept("#list x\n#root {\n\0"), (None, MirrorList::default()));

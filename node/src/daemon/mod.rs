@@ -1,4 +1,5 @@
-//! The running node: the only place that knows all parts. It puts them together, owns their tasks, and ends them in order.
+//! The daemon. This is the only module that knows all components. It wires them together, owns their tasks and shuts
+//! them down in order.
 
 mod control;
 mod countme;
@@ -33,18 +34,18 @@ use crate::squid::responder;
 use parts::Parts;
 use peers::Duties;
 
-/// After a stop was asked for, clients have this long to get the rest of their answers.
+/// The grace period for responses that are in progress when the node is told to stop.
 const FAREWELL: Duration = Duration::from_secs(10);
 
-/// Of traffic, in the page's table.
+/// The number of hours in the web UI's traffic table.
 const HOURS_SHOWN: usize = 24;
 
-/// Runs the node until it is told to stop.
+/// Runs the node until it receives SIGTERM or SIGINT.
 pub fn run(config: Config) -> anyhow::Result<()> {
     let inherited = net::inherited_tcp().context("the service manager hands over no socket that listens for TCP")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("imirror").build()?;
     let ran = runtime.block_on(serve(config, inherited));
-    // Tunnels and reads of a hanging disk are not waited for.
+    // Do not wait for open tunnels, or for reads that are stuck on a failing disk.
     runtime.shutdown_timeout(Duration::from_secs(1));
     ran
 }
@@ -109,7 +110,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     service::stopping();
     tracing::info!("stopping: clients have {} s to get the rest of their answers", FAREWELL.as_secs());
     stop.send_replace(true);
-    // Nobody waits for the end of what has none.
+    // Event streams never end on their own, so close them instead of waiting for the grace period.
     parts.events.close();
     tokio::select! {
         _ = tokio::time::timeout(FAREWELL, clients) => {}
@@ -119,8 +120,8 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     Ok(())
 }
 
-/// Opens the port for clients. A listener that was handed over is in the place of `listen`: it lives on while this process is replaced, and
-/// who connects meanwhile waits there.
+/// Opens the listener for clients. A socket inherited from the service manager overrides the `listen` setting. That
+/// socket stays open across a restart, so new connections wait in its backlog instead of being refused.
 fn listen(config: &mut Config, inherited: Option<std::net::TcpListener>) -> anyhow::Result<TcpListener> {
     if let Some(inherited) = inherited {
         config.listen = inherited.local_addr()?;
@@ -156,7 +157,7 @@ fn listen_icp(address: SocketAddr) -> anyhow::Result<UdpSocket> {
     })
 }
 
-/// A proxy that asks itself answers nobody.
+/// Fails if the parent proxy is this node itself, because every request would loop.
 fn refuse_own_proxy(config: &Config) -> anyhow::Result<()> {
     let Some(proxy) = &config.upstream.proxy else { return Ok(()) };
     let is_here = |ip: IpAddr| net::is_local(ip) && (config.listen.ip().is_unspecified() || ip == config.listen.ip());
@@ -170,7 +171,8 @@ fn refuse_own_proxy(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The signals that mean something. Caught from the start: who is told to stop early stops cleanly, too.
+/// The signals that the daemon handles. The handlers are installed first, so that a signal during startup also leads to
+/// a clean shutdown.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -186,7 +188,8 @@ impl Signals {
         })
     }
 
-    /// Until the node is to stop; again, if it has been told before.
+    /// Waits for the next SIGTERM or SIGINT. Meanwhile, each SIGHUP reopens the access log and refreshes the mirror
+    /// lists.
     async fn stop(&mut self, parts: &Parts) {
         loop {
             tokio::select! {

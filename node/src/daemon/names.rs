@@ -1,5 +1,5 @@
-//! Popular packages and clients, over a restart: two files, written with the history. Losing them costs no more than that popularity is learnt
-//! again, and that clients are new.
+//! Saves package popularity and client statistics across restarts, in two files that are written along with the traffic
+//! history. If the files are lost, both statistics just start again from zero.
 
 use std::fs;
 use std::io;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::Parts;
 use crate::os::tasks;
 
-/// Longest file that is read, in bytes.
+/// The maximum size of either file, in bytes. A larger file is ignored.
 const BYTES_MAX: u64 = 1024 * 1024;
 
 impl Parts {
@@ -21,7 +21,7 @@ impl Parts {
         self.config.state_dir.join("clients")
     }
 
-    /// Takes up what an earlier run has counted.
+    /// Restores the package popularity and the client statistics that an earlier run saved.
     pub(super) async fn recall_names(&self) {
         let (names, clients) = (self.names_file(), self.clients_file());
         let recalled = tasks::blocking("recall names", move || {

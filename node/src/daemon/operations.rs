@@ -1,4 +1,4 @@
-//! Questions and orders of operators and pages to the running node.
+//! Implements the queries and commands that the command line and the web UI send to the running node.
 
 mod why;
 
@@ -30,10 +30,10 @@ use crate::telemetry::status::{
 };
 pub(super) use why::Known;
 
-/// Of those that were refused, in the line that would permit them.
+/// The maximum number of refused clients in the suggested `allow` configuration line.
 const PERMITTED_AT_ONCE: usize = 8;
 
-/// Of what is asked for most.
+/// The number of popular packages that the status lists.
 const POPULAR_SHOWN: usize = 20;
 
 impl Operations for Parts {
@@ -42,7 +42,7 @@ impl Operations for Parts {
         let shares = self.proxy.store.shares().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.address();
         let traffic = self.telemetry.traffic();
-        // The site's sums have this node's in them.
+        // Update this node's history first, because the site totals below include it.
         let history = self.recorder.kept(self.clock.wall(), &traffic);
         let popular = self.site.popular(POPULAR_SHOWN).into_iter();
         let refused = self.telemetry.refused_clients();
@@ -97,7 +97,7 @@ impl Operations for Parts {
 
     fn health(&self) -> Health {
         let mut unreachable = self.proxy.upstreams.health();
-        // A mistyped name is the trouble of who typed it, and stands among the errors.
+        // A mistyped host name is not a health problem of the node. It still appears in the list of errors.
         unreachable.retain(|(host, fault)| !matches!(fault.cause, Cause::NameNotFound { .. }) || self.is_in_use(host));
         Health {
             degraded: self.proxy.store.usage().degraded.into_iter().collect(),
@@ -290,7 +290,8 @@ impl Operations for Parts {
 }
 
 impl Parts {
-    /// Does anything come from this `HOST:PORT`? Something has since the start, or a repository lies there.
+    /// Returns whether the upstream `HOST:PORT` is in use, which means that its content has been served since startup
+    /// or that it hosts a known repository.
     fn is_in_use(&self, host: &str) -> bool {
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name).trim_matches(['[', ']']);
         let configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
@@ -299,12 +300,12 @@ impl Parts {
             || self.generations.status().iter().any(|(base, _)| base.host() == name)
     }
 
-    /// Other nodes that have this, by its URL or by the digest that the repository names.
+    /// Returns how many peers have the file, looking it up both by URL and by its expected digest.
     fn copies_elsewhere(&self, url: &Url) -> u64 {
         self.keys_of(url).map(|key| self.site.copies_elsewhere(&key) as u64).max().unwrap_or(0)
     }
 
-    /// The names of those that would be asked for it, the best first.
+    /// Returns the names of the peers that the file would be requested from, best source first.
     fn holders(&self, url: &Url) -> Vec<String> {
         let plans = self.keys_of(url).map(|key| self.site.plan(&key).sources);
         let sources = plans.max_by_key(Vec::len).unwrap_or_default();
@@ -317,7 +318,8 @@ impl Parts {
         keys.into_iter().flatten()
     }
 
-    /// Resolves a URL as an operator writes it to that of a request for it, also where it leads to a node of this site.
+    /// Converts a URL that an administrator entered to the URL that the node would handle for it. A URL that points at
+    /// a node of this site is translated like a client's request to that node.
     async fn meant(&self, text: &str) -> Result<Url, Fault> {
         let bad = |why: String| Fault::bad_request(format!("{text}: {why}"));
         if !text.contains("://") {
@@ -341,7 +343,8 @@ impl Parts {
         if self.is_at_a_node(&url).await { named(url.path_and_query()) } else { Ok(url) }
     }
 
-    /// `None` is this node. One that has no address for clients serves none.
+    /// Converts a list of nodes to their client addresses, with `None` for this node. Peers without a client address
+    /// are omitted, because they do not serve clients.
     fn as_seen_by_clients(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
         let own = self.site.own();
         let listed = |(node, address): (_, Option<SocketAddr>)| match node == own {
@@ -354,7 +357,7 @@ impl Parts {
     async fn is_at_a_node(&self, url: &Url) -> bool {
         let (own, port) = (self.config.listen, url.port());
         let others: Vec<_> = self.site.nodes_by_load(0).into_iter().filter_map(|(_, address)| address).collect();
-        // Names are looked up only where it may matter.
+        // Skip the DNS lookup if no node listens on this port.
         if port != own.port() && others.iter().all(|other| other.port() != port) {
             return false;
         }
@@ -369,7 +372,8 @@ impl Parts {
         })
     }
 
-    /// Reports the repositories' promises about a URL, and whether the stored object fulfils them.
+    /// Returns the expected checksum of a URL according to repository metadata, and whether the cached object matches
+    /// it.
     fn said(&self, url: &Url, stored: Option<&StoredObject>) -> Option<status::Said> {
         let Some(said) = self.generations.said(url) else {
             let generation = "superseded".into();

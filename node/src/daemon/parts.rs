@@ -1,4 +1,4 @@
-//! All that a running node consists of: put together at the start, closed in order at the end.
+//! Creates the components of a node at startup, and shuts them down in order.
 
 use std::fs::{File, TryLockError};
 use std::net::{IpAddr, SocketAddr};
@@ -38,7 +38,7 @@ use crate::upstream::{Own, Upstreams};
 
 const NETWORK_LOOKED_FOR_EVERY: Duration = Duration::from_secs(2);
 
-/// All that a running node consists of.
+/// The components of a running node.
 pub(super) struct Parts {
     pub(super) config: Config,
     pub(super) clock: Clock,
@@ -58,9 +58,9 @@ pub(super) struct Parts {
     pub(super) recorder: Recorder,
     pub(super) site_reports: SiteReports,
     pub(super) events: Events,
-    /// Held by who searches for a name.
+    /// Ensures that only one `imirror why` search runs at a time.
     pub(super) asking_why: tokio::sync::Mutex<()>,
-    /// Findings of `verify` so far, since it was last begun.
+    /// The progress or result of the most recent `imirror verify`.
     pub(super) verifying: Arc<Mutex<Option<Verify>>>,
     _state_lock: File,
 }
@@ -80,7 +80,8 @@ impl Parts {
             dir: config.cache_dir.clone(),
             size: config.cache_size,
             memory_size: config.memory_size,
-            // Half for hot objects; connections and downloads need some, too. Each is a mapping, of which Linux permits 65,530.
+            // Hot objects get half of the file descriptors, leaving the rest for connections and downloads. The fixed
+            // cap exists because each hot object is a memory mapping, and Linux allows 65,530 of those by default.
             open_files: (file_limit / 2).min(16 * 1024),
             clock: clock.clone(),
         };
@@ -139,7 +140,7 @@ impl Parts {
         }))
     }
 
-    /// Tells people how to go on, as soon as there is a network.
+    /// Waits until the machine has a network address, then logs the startup instructions.
     pub(super) async fn greet_later(self: Arc<Self>) {
         while self.own_address().is_unspecified() {
             tokio::time::sleep(NETWORK_LOOKED_FOR_EVERY).await;
@@ -147,7 +148,7 @@ impl Parts {
         self.greet();
     }
 
-    /// Tells people how to go on; false when there is no network yet.
+    /// Logs the node's address and how to set up a client. Returns false if the machine has no network yet.
     pub(super) fn greet(&self) -> bool {
         let own = self.own_address();
         let lines = service::greeting(&self.config.name, self.config.listen, own);
@@ -170,15 +171,16 @@ impl Parts {
         service::place(self.own_address(), self.config.listen.port())
     }
 
-    /// This machine's address for others: unspecified while it has no network.
+    /// Returns the address at which other machines reach this node. The result is the unspecified address while the
+    /// machine has no network.
     fn own_address(&self) -> IpAddr {
         let listen = self.config.listen;
         let told = own_addresses(listen).first().map(SocketAddr::ip);
-        // Somebody's only network is a VPN.
+        // Fall back to the default route's address, because the machine's only network may be a VPN.
         told.or_else(net::routed_address).unwrap_or(listen.ip())
     }
 
-    /// Returns the part that answers a Squid's questions.
+    /// Creates the responder for ICP queries from Squid.
     pub(super) fn responder(self: &Arc<Self>) -> Arc<Responder> {
         let parts = self.clone();
         Arc::new(Responder {
@@ -191,12 +193,13 @@ impl Parts {
         })
     }
 
-    /// For the service manager.
+    /// Returns the one-line status for the service manager.
     pub(super) fn in_a_line(&self) -> String {
         service::line(&self.proxy.store.usage(), self.proxy.downloads.status(self.clock.now()).len())
     }
 
-    /// Downloads are journalled, the others are told, the index is written.
+    /// Shuts the node down cleanly: journals unfinished downloads, saves the statistics, notifies the peers and closes
+    /// the store.
     pub(super) async fn farewell(self: &Arc<Self>) {
         self.proxy.downloads.suspend_all().await;
         self.write_names().await;
@@ -213,11 +216,12 @@ impl Parts {
     }
 }
 
-/// Identity, history and control socket are one node's. The folder is locked for as long as the file is open.
+/// Locks the state directory for as long as the returned file is open. Two nodes must not share the identity, history
+/// and control socket in it.
 fn lock_state(folder: &Path) -> anyhow::Result<File> {
     let file = File::open(folder).with_context(|| format!("cannot open {}", folder.display()))?;
     anyhow::ensure!(
-        // A file system without locks is no reason not to serve.
+        // Other errors are ignored, so that the node still runs on a file system that does not support locks.
         !matches!(file.try_lock(), Err(TryLockError::WouldBlock)),
         "another imirror uses the state folder {}: stop it, or give this one another `state_dir`",
         folder.display()
@@ -225,7 +229,8 @@ fn lock_state(folder: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
-/// Warns root, running beside a service with a user of its own: the service cannot read files that root writes.
+/// Warns if root runs the node on a cache that belongs to another user, typically the service account. That user would
+/// be unable to read the files that root writes.
 fn warn_of_service(folder: &Path) {
     let owner = std::fs::metadata(folder).map_or(0, |folder| folder.uid());
     if rustix::process::geteuid().is_root() && owner != 0 {
@@ -237,7 +242,7 @@ fn warn_of_service(folder: &Path) {
     }
 }
 
-/// The identity of this node, in the site of its token; without one it founds a site.
+/// Loads this node's identity for the site of its token. Without a token, it generates one, which creates a new site.
 fn who_we_are(config: &mut Config) -> anyhow::Result<Identity> {
     let token = match &config.site.token {
         Some(token) => token.clone(),

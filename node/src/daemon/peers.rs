@@ -1,4 +1,5 @@
-//! The node's side of the site: the copies and answers that others want of it, and the pages that show the others.
+//! Connects the node to the cluster. It handles requests from peers, announces changes in the store, and builds the
+//! site section of the status.
 
 use std::sync::{Arc, Weak};
 
@@ -20,13 +21,13 @@ use crate::server::peer::{Limits, PeerService};
 use crate::store::{Copies, Entry, Usage, Watcher};
 use crate::telemetry::status::{Member, Neighbour, Site};
 
-/// See the module head.
+/// Implements the `Host` callbacks through which the cluster serves, copies and purges this node's objects.
 pub(super) struct Duties {
     proxy: Proxy,
     service: PeerService,
     busyness: Busyness,
     parts: Weak<Parts>,
-    /// One order after the other: each may look at all that is stored.
+    /// Runs one purge at a time, because each one can scan the whole store.
     forgetting: Arc<Semaphore>,
 }
 
@@ -63,7 +64,7 @@ impl Host for Duties {
     fn forget(&self, order: Order) -> BoxFuture<'static, u64> {
         let (fetcher, in_turn) = (self.proxy.fetcher.clone(), self.forgetting.clone());
         Box::pin(async move {
-            // Never fails: the semaphore is never closed.
+            // Acquiring cannot fail, because the semaphore is never closed.
             let _turn = in_turn.acquire().await;
             fetcher.obey(&order).await
         })
@@ -85,7 +86,7 @@ impl Host for Duties {
     }
 }
 
-/// Tells the site what the store holds.
+/// Announces changes in the store to the site, and gives the store the information that it needs for eviction.
 pub(super) struct Watch {
     pub(super) site: cluster::site::Site,
     pub(super) generations: Arc<Generations>,
@@ -94,7 +95,7 @@ pub(super) struct Watch {
 
 impl Watcher for Watch {
     fn stored(&self, entry: &Entry) {
-        // Content of no package family goes to no peer.
+        // Only repository content is shared with peers.
         if entry.class.is_ours() {
             let is_new = self.leaving.so_far().is_some() && !self.site.has(&entry.key);
             self.site.holds(&entry.key, true);
@@ -125,17 +126,17 @@ impl Watcher for Watch {
     }
 }
 
-/// A part of one, in 255ths.
+/// Scales a fraction between 0 and 1 to the range 0 to 255.
 fn in_byte(part: f64) -> u8 {
     (part.clamp(0.0, 1.0) * 255.0).round() as u8
 }
 
-/// A node's own name; one that has told none yet is called by its id.
+/// Returns a node's name, or its ID if it has not announced a name yet.
 pub(super) fn name(member: &MemberStatus) -> String {
     if member.name.is_empty() { member.node.to_string() } else { member.name.clone() }
 }
 
-/// The nodes of the site: this one first, then the others in the order of their ids.
+/// Builds the site section of the status. This node is listed first, followed by its peers in order of their IDs.
 pub(super) fn status(parts: &Parts, usage: &Usage, address: &str) -> Site {
     let status = parts.site.status();
     let load = |load: u8| f64::from(load) / 255.0;
@@ -153,7 +154,8 @@ pub(super) fn status(parts: &Parts, usage: &Usage, address: &str) -> Site {
     let member = |member: &MemberStatus| {
         let head = member.head;
         let report = parts.site_reports.report(member.node);
-        // A head counts every name of an object, the node itself each object once; but what others can ask for is what the head says.
+        // `head.count` counts keys, so an object with several keys counts several times. The report counts each object
+        // once, but can include objects that peers cannot request. Use the smaller number.
         let told = report.as_ref().and_then(|report| report.cache.as_ref()).map_or(u64::MAX, |cache| cache.objects);
         let state = match head {
             _ if !member.connected => "suspect",

@@ -1,4 +1,4 @@
-//! Looks at the counters every two seconds: for the history, which is kept in a file, and for those who have the page open.
+//! Samples the counters every two seconds to update the saved traffic history and to send live updates to the web UI.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,32 +15,33 @@ use crate::server::pages;
 use crate::telemetry::history::{Changes, Counts, File, History, Series, SiteHistory, Span, Sums};
 use crate::telemetry::status::{Kept, Traffic};
 
-/// Between two looks, and between two events for the page.
+/// The interval between samples, which is also the update interval of the web UI.
 const EVERY: Duration = Duration::from_secs(2);
 
-/// Looks between two writes when nobody gets anything, for the chart to know that the node ran.
+/// The number of samples between writes on an idle node. These writes let the chart show that the node was running.
 const WRITE_EVERY: u32 = 150;
 
-/// Looks between two talks with another node about what all have counted.
+/// The number of samples between exchanges of traffic totals with a peer.
 const TALK_EVERY: u32 = 30;
 
-/// The history of this node and the counts of all nodes of the site, with their files.
+/// This node's traffic history and the traffic totals of all nodes in the site, together with their files.
 pub(super) struct Recorder {
     history: Mutex<History>,
     site: Mutex<SiteHistory>,
-    /// As they were written last.
+    /// The totals that were last written to disk, used to skip writes when nothing has changed.
     written: Mutex<(Sums, SiteHistory)>,
     files: Arc<Mutex<Files>>,
 }
 
 struct Files {
-    /// Nothing where it could not be opened: the history goes on in memory.
+    /// The history file, or `None` if it could not be opened. The history is then kept in memory only.
     history: Option<File>,
     site: PathBuf,
 }
 
 impl Recorder {
-    /// Opens the files in the state folder, as the node `own` of this site. Blocks.
+    /// Opens the history files in the state directory. `site` and `own` are the IDs of the site and of this node.
+    /// Blocks on the disk.
     pub(super) fn open(folder: &Path, site: String, own: String, now: Timestamp) -> Self {
         let path = folder.join("traffic");
         let opened = File::open(&path, &folder.join("history")).inspect_err(|error| {
@@ -65,23 +66,23 @@ impl Recorder {
         work(&mut self.history.lock())
     }
 
-    /// Up to this moment.
+    /// Records a sample, and returns this node's up-to-date totals.
     pub(super) fn kept(&self, now: Timestamp, traffic: &Traffic) -> Kept {
         self.record(now, traffic);
         self.with(|history| kept(history, now))
     }
 
-    /// Sums of all nodes.
+    /// Returns the traffic totals summed over all nodes.
     pub(super) fn of_site(&self, now: Timestamp) -> Kept {
         self.site.lock().of_site(now.midnight())
     }
 
-    /// Counts of each node, for another node.
+    /// Returns the totals of each known node, to be sent to a peer.
     pub(super) fn counts(&self) -> Counts {
         self.site.lock().counts().clone()
     }
 
-    /// Counts of this node, as it tells others.
+    /// Returns this node's totals in the form that it reports to peers.
     pub(super) fn own(&self, now: Timestamp) -> Kept {
         let counted = self.with(|history| kept(history, now));
         self.site.lock().own(&counted)
@@ -92,7 +93,7 @@ impl Recorder {
         self.hear(&Counts::new(), now);
     }
 
-    /// Takes in what nodes have counted, and this one.
+    /// Merges the totals received from a peer into the site's table, and updates this node's own entry.
     pub(super) fn hear(&self, counts: &Counts, now: Timestamp) {
         let (mut history, mut site) = (self.history.lock(), self.site.lock());
         counts.iter().for_each(|(node, told)| site.learn(node, *told, now));
@@ -100,7 +101,7 @@ impl Recorder {
         site.count(&kept(&history, now), now);
     }
 
-    /// Writes what has been counted, if it is more than what was written last.
+    /// Writes the history to disk if the totals have changed since the last write.
     pub(super) async fn write_news(&self) {
         let now = (self.with(|history| history.total()), self.site.lock().clone());
         if *self.written.lock() != now {
@@ -147,7 +148,7 @@ impl Parts {
     }
 }
 
-/// Until the node stops.
+/// Runs the sampling loop until the node stops.
 pub(super) async fn keep(parts: Arc<Parts>, mut stopping: watch::Receiver<bool>) {
     let mut tick = tokio::time::interval(EVERY);
     let (mut looks, mut index_losses) = (0u32, 0);

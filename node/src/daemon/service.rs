@@ -1,5 +1,5 @@
-//! Messages to the service manager (sd_notify(3)): that the node is ready or stopping, that it lives, and in a line
-//! it does. Without one nothing happens. And what people are told at the start.
+//! Sends readiness, shutdown, watchdog and status notifications to the service manager (sd_notify(3)), if there is one.
+//! This module also builds the instructions that are logged at startup.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use sd_notify::NotifyState;
 use crate::server::setup;
 use crate::store::Usage;
 
-/// The line is sent when it has changed, at most this often.
+/// The minimum interval between status updates. The status is sent only when it has changed.
 const LINE_EVERY: Duration = Duration::from_secs(5);
 
 pub(super) fn ready() {
@@ -20,14 +20,14 @@ pub(super) fn stopping() {
     tell(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
 }
 
-/// Keeps the service manager told, for ever. A runtime that hangs tells nothing, and is started anew if the unit has a
-/// watchdog.
+/// Sends status updates and watchdog pings forever. If the runtime hangs, the pings stop, and a unit with a watchdog is
+/// restarted.
 pub(super) async fn keep_told(line: impl Fn() -> String) {
     keep_telling(sd_notify::watchdog_enabled(), line, tell).await;
 }
 
 fn tell(states: &[NotifyState<'_>]) {
-    // There may be nobody who listens.
+    // Ignore errors, because there may be no service manager.
     let _ = sd_notify::notify(states);
 }
 
@@ -53,7 +53,7 @@ async fn keep_telling(patience: Option<Duration>, line: impl Fn() -> String, tel
     }
 }
 
-/// Returns the line for `systemctl status`.
+/// Returns the status line that `systemctl status` displays.
 pub(super) fn line(usage: &Usage, downloads: usize) -> String {
     let gib = |bytes: u64| bytes as f64 / (1u64 << 30) as f64;
     let stored = format!(
@@ -68,12 +68,13 @@ pub(super) fn line(usage: &Usage, downloads: usize) -> String {
     }
 }
 
-/// The `HOST:PORT` of a node for people. `own` is unspecified while the machine has no network: then it is reached only from itself.
+/// Formats the node's `HOST:PORT` for display. If `own` is unspecified, the machine has no network yet, so the host is
+/// `localhost`.
 pub(super) fn place(own: IpAddr, port: u16) -> String {
     if own.is_unspecified() { format!("localhost:{port}") } else { SocketAddr::new(own, port).to_string() }
 }
 
-/// Returns the first lines for a new user: the address for clients, the line that sets one up, the page to watch.
+/// Returns the startup instructions: the address for clients, the client setup command and the URL of the web UI.
 pub(super) fn greeting(name: &str, listen: SocketAddr, own: IpAddr) -> [String; 3] {
     let node = place(own, listen.port());
     let (reached, set_up) = match own.is_unspecified() {
@@ -130,7 +131,8 @@ To see what it does, open: http://localhost:3142/-/
 "##);
     }
 
-    /// Returns the messages that come within `time` when the line changes each second.
+    /// Runs the notifier for `time`, with a status that changes every 8 seconds. Returns the number of watchdog pings
+    /// and the status lines that were sent.
     async fn told(patience: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
         let (alive, lines) = (Cell::new(0), RefCell::new(Vec::new()));
         let started = tokio::time::Instant::now();
@@ -155,10 +157,10 @@ To see what it does, open: http://localhost:3142/-/
         let time = Duration::from_millis(20_500);
         let lines = vec!["0 s".to_owned(), "1 s".into(), "2 s".into()];
         assert_eq!(told(None, time).await, (0, lines.clone()));
-        // Twice in the time that the watchdog has patience for.
+        // The watchdog is pinged at least twice per timeout.
         assert_eq!(told(Some(Duration::from_secs(2)), time).await, (21, lines.clone()));
         assert_eq!(told(Some(Duration::from_secs(60)), time).await, (5, lines));
-        // A nonsensical patience is no reason to fail.
+        // A watchdog timeout of zero must not cause a panic.
         assert!(told(Some(Duration::ZERO), Duration::from_millis(10)).await.0 >= 5);
     }
 }

@@ -1,4 +1,5 @@
-//! The whole site as this node shows it: what the others tell of themselves, asked for while somebody looks.
+//! Collects status reports from peers, so that this node can display the whole site. Reports are requested only while
+//! somebody is viewing the status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,50 +18,50 @@ use crate::server::pages::Operations;
 use crate::telemetry::history::{Counts, Series, Span, Sums};
 use crate::telemetry::status::Report;
 
-/// How long a page waits for the others.
+/// How long a status request waits for reports from peers.
 const PATIENCE: Duration = Duration::from_millis(400);
 
-/// A report that is younger than this is not asked for again.
+/// Reports younger than this are reused instead of being requested again.
 const FRESH: Duration = Duration::from_millis(1500);
 
-/// A report that is older than this is not shown any more.
+/// Reports older than this are discarded.
 const OLD: Duration = Duration::from_secs(10);
 
-/// The question about all but the whole history; that is asked for by the name of its span.
+/// The query for a peer's current report. The full traffic history is queried separately, by the name of its span.
 const NOW: &str = "now";
 
-/// In front of what all nodes have counted, as the one who asks knows it; answered by the same.
+/// The prefix of a query that carries the sender's table of traffic totals. The response is the receiver's table.
 const COUNTED: &str = "counted ";
 
-/// In front of the name of a file, of which all is wanted that a node knows.
+/// The prefix of a query for a peer's `imirror why` data. The name to search for follows the prefix.
 const WHY: &str = "why ";
 
-/// The others search their logs for it.
+/// The timeout for `WHY` queries. It is longer than for other queries, because peers have to search their logs.
 const WHY_PATIENCE: Duration = Duration::from_secs(3);
 
-/// A node's answer to [`NOW`].
+/// A peer's response to the [`NOW`] query.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct NodeReport {
     report: Report,
-    /// Traffic by the hour, the latest first.
+    /// Hourly traffic totals, newest first.
     hours: Vec<(Timestamp, Sums)>,
-    /// The end of the last hour's rates.
+    /// The peer's transfer rates in the two most recent intervals.
     recent: Option<Series>,
-    /// Counts of all nodes, as far as it knows them.
+    /// The traffic totals of all nodes, as known to the peer.
     counted: Counts,
 }
 
-/// The reports of the other nodes.
+/// The most recent report from each peer.
 #[derive(Default)]
 pub(super) struct SiteReports {
     reports: Mutex<BTreeMap<NodeId, (Instant, NodeReport)>>,
-    /// Held by the one who asks; when that was done last.
+    /// The time of the last refresh. The lock is held during a refresh, so that concurrent callers share it.
     looking: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl SiteReports {
-    /// Returns a node's report, if it is recent.
+    /// Returns the most recent report from a peer, if there is one.
     pub(super) fn report(&self, node: NodeId) -> Option<Report> {
         self.open().get(&node).map(|(_, told)| told.report.clone())
     }
@@ -71,7 +72,7 @@ impl SiteReports {
 }
 
 impl Parts {
-    /// Asks all others what they have to tell, unless that has just been done. Takes no longer than [`PATIENCE`].
+    /// Requests new reports from all peers unless the current ones are fresh. Waits at most [`PATIENCE`] for responses.
     pub(super) async fn look_at_site(&self) {
         let mut looked = self.site_reports.looking.lock().await;
         if looked.is_some_and(|looked| looked.elapsed() < FRESH) {
@@ -81,7 +82,7 @@ impl Parts {
         *looked = Some(Instant::now());
         for (node, told) in &told {
             self.recorder.hear(&told.counted, self.clock.wall());
-            // An earlier version tells of itself alone.
+            // Older versions report only their own totals.
             self.recorder.hear(&Counts::from([(node.to_string(), told.report.history)]), self.clock.wall());
         }
         {
@@ -89,12 +90,12 @@ impl Parts {
             all.retain(|_, (at, _)| at.elapsed() < OLD);
             all.extend(told.into_iter().map(|(node, told)| (node, (Instant::now(), told))));
         }
-        // Figures that somebody has seen are there after a crash.
+        // Save the totals before they are displayed, so that they do not appear to decrease after a crash.
         self.recorder.record(self.clock.wall(), &self.telemetry.traffic());
         self.recorder.write_news().await;
     }
 
-    /// Tells so many other nodes, by chance, what all have counted, and hears it from them.
+    /// Exchanges the table of traffic totals with up to `nodes` randomly chosen peers.
     pub(super) async fn talk_of_counts(&self, nodes: usize) {
         let counts = self.recorder.counts();
         let Ok(question) = serde_json::to_string(&counts).map(|counts| format!("{COUNTED}{counts}")) else { return };
@@ -106,7 +107,7 @@ impl Parts {
         told.iter().for_each(|(_, counts)| self.recorder.hear(counts, self.clock.wall()));
     }
 
-    /// Rates of traffic of the whole site up to now.
+    /// Returns the transfer rates over `span`, summed over all nodes.
     pub(super) async fn series_of_site(&self, span: Span) -> Series {
         let mut all = self.own_series(span);
         let others: Vec<(NodeId, Series)> = self.ask_all(span.name()).await;
@@ -114,7 +115,7 @@ impl Parts {
         all
     }
 
-    /// The end of the last hour's rates of the whole site.
+    /// Returns the transfer rates in the two most recent intervals, summed over all nodes.
     pub(super) fn recent_of_site(&self) -> Series {
         let mut all = self.own_recent();
         self.site_reports
@@ -125,7 +126,7 @@ impl Parts {
         all
     }
 
-    /// Traffic of the whole site by the hour, the latest first.
+    /// Returns the hourly traffic totals of the whole site, newest first.
     pub(super) fn hours_of_site(&self) -> Vec<(Timestamp, Sums)> {
         let mut all: BTreeMap<Timestamp, Sums> = self.own_hours().into_iter().collect();
         for (at, sums) in self.site_reports.open().values().flat_map(|(_, told)| &told.hours) {
@@ -135,7 +136,7 @@ impl Parts {
         all.into_iter().rev().take(super::HOURS_SHOWN).collect()
     }
 
-    /// Asks the other nodes for their reports on the files of this name. Each comes with its node's name.
+    /// Queries all peers for their data on the files that match `name`. Each result is paired with the peer's name.
     pub(super) async fn known_elsewhere(&self, name: &str) -> Vec<(String, Vec<Known>)> {
         let members = self.site.status().members;
         let names: BTreeMap<NodeId, String> = members.iter().map(|it| (it.node, peers::name(it))).collect();
@@ -143,7 +144,7 @@ impl Parts {
         known.into_iter().filter_map(|(node, known)| Some((names.get(&node)?.clone(), known))).collect()
     }
 
-    /// Answers another node's question.
+    /// Responds to a report query from a peer. Returns `None` if the query is unknown or fails.
     pub(super) async fn tell(&self, question: &str) -> Option<String> {
         if let Some(name) = question.strip_prefix(WHY) {
             return serde_json::to_string(&self.known_of(name).await.ok()?).ok();
@@ -167,7 +168,7 @@ impl Parts {
         (question == NOW).then(report).and_then(|report| serde_json::to_string(&report).ok())
     }
 
-    /// The answers of all others that can be understood.
+    /// Sends a query to all connected peers, and returns the responses that arrive in time and can be parsed.
     async fn ask_all<T: for<'a> Deserialize<'a>>(&self, question: &str) -> Vec<(NodeId, T)> {
         self.ask(self.site.status().members, question, PATIENCE).await
     }

@@ -1,5 +1,5 @@
-//! Finds the files that people mean by a name, and what is known of each: from the store, the lists of repositories, the access log, and what the
-//! log has said of them, here and at the other nodes.
+//! Implements `imirror why`. It finds the files that match a name and collects what all nodes know about them from the
+//! store, the package indexes, the access log and recent log events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,30 +19,32 @@ use crate::telemetry::private::{Hide, shown};
 use crate::telemetry::status::{Found, Reason, Request, Why};
 use crate::telemetry::{Telemetry, reasons};
 
-/// Files that are told of; further ones are counted.
+/// The maximum number of files that are described in full. Further matches are only counted.
 const FOUND_MAX: usize = 5;
 
-/// Files of one name that are looked at.
+/// The maximum number of matches taken from the store, and separately from the package indexes.
 const NAMED_MAX: usize = 1000;
 
-/// Letters of a name.
+/// The maximum length of the name to search for, in bytes.
 const NAME_MAX: usize = 1000;
 
-/// Files of a name that another node is told of.
+/// The maximum number of matching files that one node reports.
 const TOLD_MAX: usize = 100;
 
-/// A file, and what a node knows of it.
+/// One node's requests and log events for a file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::daemon) struct Known {
     url: String,
-    /// The latest first.
+    /// Past requests for the file, newest first.
     requests: Vec<Request>,
     reasons: Vec<Reason>,
 }
 
 impl Parts {
+    /// Explains how the package, file or URL `name` was served, using data from all nodes.
+    ///
     /// # Errors
-    /// There is no name, or none that can be looked for.
+    /// Fails if `name` is empty, too long or an invalid URL.
     pub(super) async fn why_of(&self, name: &str) -> Result<Why, Fault> {
         let name = name.trim();
         if name.is_empty() || name.len() > NAME_MAX {
@@ -52,16 +54,16 @@ impl Parts {
         let files = merged(here?, elsewhere);
         let mut why = Why { name: name.into(), more: files.len().saturating_sub(FOUND_MAX) as u64, ..Why::default() };
         for Known { url, requests, reasons } in files.into_iter().take(FOUND_MAX) {
-            // Another node may have a repository that this one does not know.
+            // The lookup can fail for a file that a peer reported from a repository that this node does not know.
             let Ok(now) = self.lookup(url).await else { continue };
             why.found.push(Found { now, requests, reasons });
         }
         Ok(why.hidden())
     }
 
-    /// Reports on the files of this name that this node knows, the most recently requested first.
+    /// Returns this node's data on the files that match `name`, most recently requested first.
     pub(in crate::daemon) async fn known_of(&self, name: &str) -> Result<Vec<Known>, Fault> {
-        // Each reads much: one after the other.
+        // Run one search at a time, because each one reads a lot of data.
         let _turn = self.asking_why.lock().await;
         let files = match name.contains("://") {
             true => self.files_at(self.meant(name).await?).await?,
@@ -73,7 +75,7 @@ impl Parts {
         Ok(known)
     }
 
-    /// With the reasons that the log gives, and the failures of requests.
+    /// Combines the requests for a file with its recent log events and failures.
     fn known(&self, url: &Url, requests: Vec<Request>) -> Known {
         let names = [in_the_log(self.repos.resolve(url).key.as_str()), in_the_log(url.as_str())];
         let is_it = |url: &str| {
@@ -92,7 +94,7 @@ impl Parts {
         Ok(vec![(url, tasks::blocking("what became of a URL", search).await.map_err(ended)?)])
     }
 
-    /// Files of this name, with the requests for each.
+    /// Returns the files that match `name`, each with its past requests.
     async fn files_named(&self, name: String) -> Result<Vec<(Url, Vec<Request>)>, Fault> {
         let (store, generations, telemetry) =
             (self.proxy.store.clone(), self.generations.clone(), self.telemetry.clone());
@@ -101,7 +103,7 @@ impl Parts {
             (stored(&store, &name), listed(&generations, &name), asked)
         };
         let (stored, listed, asked) = tasks::blocking("files of a name", search).await.map_err(ended)?;
-        // Under one name for all mirrors.
+        // Group by cache key, so that the same file on different mirrors appears once.
         let mut files: BTreeMap<Url, Vec<Request>> = BTreeMap::new();
         for url in stored.into_iter().chain(listed) {
             files.entry(self.repos.resolve(&url).key).or_default();
@@ -109,7 +111,7 @@ impl Parts {
         for request in asked {
             let Ok(url) = Url::parse(&request.url) else { continue };
             let key = self.repos.resolve(&url).key;
-            // A URL with a secret differs from its line in the log.
+            // Also compare the redacted form, because the access log omits the secrets in a URL.
             let known = files.keys().find(|file| **file == key || in_the_log(file.as_str()) == request.url).cloned();
             files.entry(known.unwrap_or(key)).or_default().push(request);
         }
@@ -121,12 +123,12 @@ fn ended(error: JoinError) -> Fault {
     Fault::internal(format!("the search has ended early: {error}"))
 }
 
-/// A URL as the access log writes it.
+/// Returns a URL as it appears in the access log: redacted and without its query string.
 fn in_the_log(url: &str) -> String {
     shown(url.split_inclusive('?').next().unwrap_or_default()).into_owned()
 }
 
-/// Each file once, with what other nodes know of it, too.
+/// Merges the results from peers into this node's results, so that each file appears once.
 fn merged(mut files: Vec<Known>, elsewhere: Vec<(String, Vec<Known>)>) -> Vec<Known> {
     for (node, known) in elsewhere {
         for mut theirs in known {
@@ -144,7 +146,7 @@ fn merged(mut files: Vec<Known>, elsewhere: Vec<(String, Vec<Known>)>) -> Vec<Kn
     files
 }
 
-/// The latest first: requests and reasons, and files by their last request.
+/// Sorts each file's requests and log events newest first, and the files by their most recent request.
 fn sort(files: &mut [Known]) {
     for file in &mut *files {
         file.requests.sort_by_key(|request| std::cmp::Reverse(request.at));
@@ -159,12 +161,13 @@ fn requests(telemetry: &Arc<Telemetry>, part: &str, wanted: impl Fn(&str) -> boo
     telemetry.access_log().map_or_else(Vec::new, |log| log.search(part, wanted))
 }
 
-/// The part of a name that is in every URL of what is called so.
+/// Strips the architecture from a name, leaving a substring that every matching URL contains.
 fn part_of(name: &str) -> &str {
     name.split(':').next().unwrap_or(name)
 }
 
-/// Is this the name of the file, its URL without the scheme, or the name of the package, with its architecture or without?
+/// Returns whether `name` matches `url`. It can be the file name, the URL without its scheme, or the package name with
+/// an optional architecture.
 fn is_called(url: &str, name: &str) -> bool {
     let url = url.split('?').next().unwrap_or_default();
     let is_file = [url.rsplit('/').next(), url.split("://").nth(1)].contains(&Some(name));
@@ -177,7 +180,7 @@ fn is_name_of(called: &str, name: &str) -> bool {
 
 fn stored(store: &Store, name: &str) -> Vec<Url> {
     let mut found = Vec::new();
-    // An index that cannot be read has nothing.
+    // If the store's index cannot be read, the search just finds nothing there.
     let _ = store.each(|entry| {
         if found.len() < NAMED_MAX && is_called(entry.url.as_str(), name) {
             found.push(entry.url.clone());
@@ -186,7 +189,7 @@ fn stored(store: &Store, name: &str) -> Vec<Url> {
     found
 }
 
-/// The newest of each repository that has it.
+/// Returns the URL of the newest matching package in each package index.
 fn listed(generations: &Generations, name: &str) -> Vec<Url> {
     let mut found = Vec::new();
     for outlook in generations.outlooks() {
