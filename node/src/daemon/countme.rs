@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_is_told_by_how_long_it_has_been_known() {
+    fn countme_value_grows_with_the_machine_age() {
         let steps: Vec<_> = [0, 1, 2, 4, 5, 24, 25, 1000].map(step).to_vec();
         assert_eq!(steps, [1, 1, 2, 2, 3, 3, 4, 4]);
         // This is the last second of Sunday, 20 December 2026. A new week starts one second later.
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_question_is_the_lists_own() {
+    fn countme_is_appended_to_the_mirror_list_url() {
         let agent = HeaderValue::from_static("libdnf (Fedora Linux 43; generic; Linux.x86_64)");
         assert!(is_dnf(&agent) && !is_dnf(&HeaderValue::from_static("curl/8")));
         for (list, asked) in [
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_counted_is_known_after_a_restart() {
+    fn counted_clients_survive_a_restart_and_are_bounded() {
         let key = |n: u8| (IpAddr::from([192, 0, 2, n]), KeyHash::of(&[n]));
         let mut known = Known::new();
         remember(&mut known, key(1), Weeks { first: 1, last: 5 });

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_failed_is_named_for_a_day() {
+    fn failed_node_is_listed_for_one_day() {
         let departed = Departed::default();
         let look = |present: &[(u8, u8)], hour: u64| {
             let at = Timestamp(hour * 3_600_000);

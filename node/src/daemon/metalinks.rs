@@ -288,13 +288,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_tried_again_sooner_and_then_less_often() {
+    fn failed_refresh_is_retried_with_exponential_backoff() {
         let seconds: Vec<u64> = [0, 1, 2, 3, 6, 7, 8, 100, u32::MAX].map(|n| pause(n).as_secs()).to_vec();
         assert_eq!(seconds, [3600, 60, 120, 240, 1920, 3600, 3600, 3600, 3600]);
     }
 
     #[test]
-    fn what_is_kept_is_read_again() {
+    fn saved_mirror_list_can_be_read_back() {
         let url = |text: &str| Url::parse(text).unwrap();
         let list = url("https://lists.example.org/metalink?repo=lab&arch=x86_64");
         let mirrors = vec![url("https://one.example.org/lab"), url("http://two.example.org/")];

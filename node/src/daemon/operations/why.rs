@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_other_nodes_know_of_a_file_stands_with_it() {
+    fn peer_results_are_merged_by_url_and_sorted() {
         let request = |at, client: &str| Request {
             at: crate::os::clock::Timestamp(at),
             client: client.into(),
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_that_of_a_file_or_a_package() {
+    fn name_matches_a_whole_file_name_or_package_name() {
         let url = "http://example.org/d/pool/v/vlc/vlc_3.0.21-1_amd64.deb?x";
         for name in ["vlc", "vlc:amd64", "vlc_3.0.21-1_amd64.deb", "example.org/d/pool/v/vlc/vlc_3.0.21-1_amd64.deb"] {
             assert!(is_called(url, name), "{name}");
