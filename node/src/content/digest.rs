@@ -1,4 +1,4 @@
-//! A digest as repositories name it.
+//! File digests, as published in repository metadata.
 
 use std::fmt;
 
@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::KeyHash;
 
-/// The algorithms that repositories use. New ones are added at the end: stored records number them.
+/// The hash algorithms that repositories use. Add new variants only at the end, because stored records use their
+/// positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Algorithm {
     Md5,
@@ -15,16 +16,16 @@ pub enum Algorithm {
     Sha512,
     Sha384,
     Blake2b256,
-    /// The SHA-256 of what is packed in a `.filez` of OSTree's.
+    /// The SHA-256 of the decompressed content of an OSTree `.filez` object.
     OstreeFile,
 }
 
-/// No two of them have digests of one length.
+/// The algorithms that can be identified by digest length, which is different for each of them.
 const OF_LENGTHS: [Algorithm; 5] =
     [Algorithm::Md5, Algorithm::Sha1, Algorithm::Sha256, Algorithm::Sha384, Algorithm::Sha512];
 
 impl Algorithm {
-    /// Bytes of a digest of this algorithm.
+    /// Returns the length of this algorithm's digests in bytes.
     pub const fn width(self) -> usize {
         match self {
             Self::Md5 => 16,
@@ -35,7 +36,7 @@ impl Algorithm {
         }
     }
 
-    /// As repositories write it, in lower case.
+    /// Returns the algorithm's lower-case name, as used in repository metadata.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Md5 => "md5",
@@ -49,7 +50,7 @@ impl Algorithm {
     }
 }
 
-/// A digest that content must have. Ordered by algorithm, then bytes.
+/// A digest together with its algorithm. Values are ordered by algorithm and then by bytes.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Digest {
     algorithm: Algorithm,
@@ -57,12 +58,13 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// `None` unless `bytes` has the algorithm's length.
+    /// Creates a digest from raw bytes. Returns `None` if their length is wrong for the algorithm.
     pub fn new(algorithm: Algorithm, bytes: &[u8]) -> Option<Self> {
         (bytes.len() == algorithm.width()).then(|| Self { algorithm, bytes: bytes.into() })
     }
 
-    /// From hexadecimal digits of either case; `None` unless they are digits of the algorithm's length.
+    /// Parses a hexadecimal digest in either case. Returns `None` if it is invalid or its length is wrong for the
+    /// algorithm.
     pub fn from_hex(algorithm: Algorithm, hex: &str) -> Option<Self> {
         let hex = hex.as_bytes();
         if hex.len() != 2 * algorithm.width() {
@@ -73,28 +75,29 @@ impl Digest {
         Some(Self { algorithm, bytes: bytes? })
     }
 
-    /// From hexadecimal digits, of which the number tells the algorithm.
+    /// Parses a hexadecimal digest and infers the algorithm from its length.
     pub fn by_length(hex: &str) -> Option<Self> {
         OF_LENGTHS.iter().find_map(|algorithm| Self::from_hex(*algorithm, hex))
     }
 
-    /// As it is displayed: `sha256:…`.
+    /// Parses the `sha256:…` form that `Display` produces. Only the algorithms in `OF_LENGTHS` are accepted.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, hex) = text.split_once(':')?;
         OF_LENGTHS.iter().find(|algorithm| algorithm.name() == name).and_then(|it| Self::from_hex(*it, hex))
     }
 
-    /// The key of content with this digest, whatever its URL; `None` for algorithms by which two contents can be made to have the
-    /// same.
+    /// Returns the cache key for content with this digest, independent of its URL. Returns `None` for MD5 and SHA-1,
+    /// for which collisions can be constructed.
     pub fn content_key(&self) -> Option<KeyHash> {
         match self.algorithm {
             Algorithm::Md5 | Algorithm::Sha1 => None,
-            // No URL begins so.
+            // This cannot collide with the key of a URL, because no URL starts with an algorithm name.
             _ => Some(KeyHash::of(self.to_string().as_bytes())),
         }
     }
 
-    /// Can only one sequence of bytes have it?
+    /// Returns whether the digest identifies the exact bytes of a file. An OSTree digest is the same for any
+    /// compression of the content.
     pub fn is_exact(&self) -> bool {
         self.algorithm != Algorithm::OstreeFile
     }
@@ -107,7 +110,7 @@ impl Digest {
         &self.bytes
     }
 
-    /// The bytes in lower-case hexadecimal.
+    /// Returns the digest in lower-case hexadecimal, without the algorithm.
     pub fn hex(&self) -> String {
         use fmt::Write;
         self.bytes.iter().fold(String::with_capacity(2 * self.bytes.len()), |mut s, b| {

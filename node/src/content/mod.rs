@@ -1,4 +1,5 @@
-//! The names of a content: the URL by which it is asked for, its digest, and the key under which it is stored and shared. Pure.
+//! Types that identify content: its URL, its digest, and the key under which it is cached and shared. This module does
+//! no I/O.
 
 mod digest;
 mod url;

@@ -1,5 +1,5 @@
-//! Canonical URLs. A key is a canonical URL; two requests that mean the same resource get the same key, two that may
-//! mean different ones never do.
+//! Canonical URLs, which serve as cache keys. Requests for the same resource get the same key, and requests that may be
+//! for different resources never do.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,19 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::fault::{Cause, Fault};
 
-/// An absolute `http` or `https` URL in canonical form: scheme and host in lower case, no trailing dot on the host, no
-/// default port, no user info, no fragment, a path of at least `/`. The path and query are kept byte for byte
-/// (neither decoded nor with dot segments removed): upstream alone knows what they mean.
+/// An absolute `http` or `https` URL in canonical form. The scheme and host are lower case, and the path is at least
+/// `/`. There is no trailing dot on the host, default port, user info or fragment.
+///
+/// The path and query are kept byte for byte, without decoding or removing dot segments, because only upstream knows
+/// how to interpret them.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Url {
     text: Arc<str>,
-    /// Start of the host: behind `://`.
+    /// The offset of the host in `text`, just after `://`.
     host: u8,
-    /// Start of the path.
+    /// The offset of the path in `text`.
     path: u16,
 }
 
-/// Why a text is no URL that can be requested.
+/// The reason why a string is not a supported URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadUrl {
     #[error("the scheme is neither http nor https")]
@@ -37,7 +39,7 @@ pub enum BadUrl {
     TooLong,
 }
 
-/// Of a client's request.
+/// Reports an invalid URL as an error in the client's request.
 impl From<BadUrl> for Fault {
     fn from(why: BadUrl) -> Self {
         match why {
@@ -47,15 +49,15 @@ impl From<BadUrl> for Fault {
     }
 }
 
-/// The first 128 bits of the BLAKE3 of a key: what the index is ordered by.
+/// The first 128 bits of the BLAKE3 hash of a cache key. The cache index is sorted by this value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyHash(pub [u8; 16]);
 
 impl Url {
-    /// Longest URL in bytes.
+    /// Maximum length of a URL, in bytes.
     pub const LEN_MAX: usize = 16 * 1024;
 
-    /// Parses an absolute URL and brings it into canonical form.
+    /// Parses an absolute URL and converts it to canonical form.
     pub fn parse(text: &str) -> Result<Self, BadUrl> {
         let (scheme, rest) = text.split_once("://").ok_or(BadUrl::Scheme)?;
         let https = match scheme {
@@ -68,7 +70,8 @@ impl Url {
         Self::from_parts(https, authority, tail)
     }
 
-    /// From a scheme, an authority (`host` or `host:port`) and what follows it (path and query, may be empty).
+    /// Builds a canonical URL from a scheme, an authority (`host` or `host:port`) and a path and query, which can be
+    /// empty.
     pub fn from_parts(https: bool, authority: &str, path_and_query: &str) -> Result<Self, BadUrl> {
         if authority.len() + path_and_query.len() + 9 > Self::LEN_MAX {
             return Err(BadUrl::TooLong);
@@ -92,7 +95,7 @@ impl Url {
             url.push('/');
         }
         url.push_str(tail);
-        // `scheme` is 7 or 8 bytes long.
+        // The host starts after `http://` (7 bytes) or `https://` (8 bytes).
         Ok(Self { text: url.into(), host: if https { 8 } else { 7 }, path })
     }
 
@@ -104,17 +107,17 @@ impl Url {
         self.host == 8
     }
 
-    /// `http` or `https`.
+    /// Returns `http` or `https`.
     pub fn scheme(&self) -> &str {
         if self.is_https() { "https" } else { "http" }
     }
 
-    /// `host` or `host:port`, as it belongs into a `Host` field.
+    /// Returns `host` or `host:port`, as used in the `Host` header.
     pub fn authority(&self) -> &str {
         &self.text[usize::from(self.host)..usize::from(self.path)]
     }
 
-    /// The host without a port; an IPv6 address without its brackets.
+    /// Returns the host without the port. An IPv6 address is returned without its brackets.
     pub fn host(&self) -> &str {
         let authority = self.authority();
         match authority.strip_prefix('[') {
@@ -133,34 +136,34 @@ impl Url {
         }
     }
 
-    /// Path and query, as they belong on a request line in origin form.
+    /// Returns the path and query, as used in an origin-form request line.
     pub fn path_and_query(&self) -> &str {
         &self.text[usize::from(self.path)..]
     }
 
-    /// The path without the query.
+    /// Returns the path without the query string.
     pub fn path(&self) -> &str {
         self.path_and_query().split('?').next().unwrap_or_default()
     }
 
-    /// The query without its question mark.
+    /// Returns the query string without its leading `?`.
     pub fn query(&self) -> Option<&str> {
         self.path_and_query().split_once('?').map(|(_, query)| query)
     }
 
-    /// The same host with another path and query (which must start with a slash).
+    /// Returns a URL with the same scheme and authority but a different path and query, which must start with a slash.
     pub fn with_path_and_query(&self, path_and_query: &str) -> Result<Self, BadUrl> {
         Self::from_parts(self.is_https(), self.authority(), path_and_query)
     }
 
-    /// Returns the hash by which the index is ordered.
+    /// Returns the hash under which this URL is looked up in the cache index.
     pub fn key_hash(&self) -> KeyHash {
         KeyHash::of(self.text.as_bytes())
     }
 }
 
 impl KeyHash {
-    /// From 32 hexadecimal digits, as `Debug` writes them.
+    /// Parses the 32 hexadecimal digits that `Debug` prints.
     pub fn from_hex(hex: &str) -> Option<Self> {
         let number = u128::from_str_radix(hex, 16).ok()?;
         (hex.len() == 32 && hex.bytes().all(|b| b.is_ascii_hexdigit())).then(|| Self(number.to_be_bytes()))
@@ -173,7 +176,8 @@ impl KeyHash {
     }
 }
 
-/// Host and port of an authority. A reg-name may have letters, digits, `-`, `.`, `_`; an IPv6 address stands in brackets.
+/// Splits an authority into host and port. A host name can contain letters, digits, `-`, `.` and `_`. An IPv6 address
+/// must be in brackets.
 fn split_authority(authority: &str, default_port: u16) -> Result<(&str, u16), BadUrl> {
     if authority.contains('@') {
         return Err(BadUrl::UserInfo);
