@@ -1,5 +1,5 @@
-//! Configured repositories that no client has used yet: their roots are looked for where each family has them, and their lists are read as
-//! if a client had asked for them.
+//! Discovers configured repositories that no client has used yet. The prefetcher probes each family's standard
+//! locations for top-level metadata, and then downloads the package indexes as a client would.
 
 use std::collections::BTreeMap;
 use std::env::consts::ARCH;
@@ -14,22 +14,23 @@ use crate::family::{Family, Metadata};
 use crate::repository::{Listed, Outlook, root};
 use crate::upstream::Request;
 
-/// Seconds that a repository's mirrors are waited for, which a list may have to name first.
+/// How many seconds to wait for a repository's mirrors, which may be unknown until its mirror list has been fetched.
 const MIRRORS_MAX: u32 = 30;
 
-/// Of several releases so many are looked at: one may have begun without packages.
+/// Maximum number of releases to try. The newest release may not have any packages yet.
 const RELEASES_MAX: usize = 5;
 
-/// Longest page that shows a folder, in bytes.
+/// Maximum size of an HTML directory listing, in bytes.
 const PAGE_MAX: usize = 1024 * 1024;
 
 impl Prefetcher {
-    /// Is there anything to be had of repositories before a client uses them?
+    /// Returns whether packages should be prefetched from configured repositories before any client uses them.
     pub(super) fn wants_configured(&self) -> bool {
         !self.0.config.prepopulate.is_empty() && self.0.fetcher.options.repos.names().next().is_some()
     }
 
-    /// Learns what configured repositories have. Where some are in use already, no others are looked for.
+    /// Loads the metadata of each configured repository. If clients already use some of its metadata, discovery is
+    /// skipped for it.
     pub(super) async fn meet_configured(&self) {
         if !self.wants_configured() {
             return;
@@ -55,7 +56,8 @@ impl Prefetcher {
         }
     }
 
-    /// Looks for repositories at the base URL that is configured, or else below it: it may be the top of a mirror.
+    /// Probes for repositories at the configured base URL. If there are none, the URL may be the root of a mirror, so
+    /// the standard subdirectories are probed too.
     async fn discover(&self, name: &str) {
         let families = || Family::ALL.iter().filter_map(|family| family.metadata());
         let mut is_repository = false;
@@ -76,7 +78,7 @@ impl Prefetcher {
         }
     }
 
-    /// Takes in the first of these roots that is there.
+    /// Loads the first top-level metadata file in `row` that exists, and returns whether there was one.
     async fn has_any(&self, name: &str, family: &dyn Metadata, row: &[&str]) -> bool {
         for place in row {
             let place = place.replace("ARCH", family.machine(ARCH));
@@ -96,7 +98,7 @@ impl Prefetcher {
         false
     }
 
-    /// The releases that have a folder in this one, the newest first.
+    /// Returns the releases under `folder`, newest first. They are guessed if the mirror has no directory listing.
     async fn releases(&self, name: &str, family: &dyn Metadata, folder: &str) -> Vec<String> {
         let Some(mut folders) = self.folders(name, folder).await else {
             return family.likely_releases(folder, self.0.clock.now());
@@ -107,7 +109,7 @@ impl Prefetcher {
         folders
     }
 
-    /// The folders in this one, if a mirror shows them.
+    /// Returns the subdirectories of `folder`, if the first mirror serves a directory listing for it.
     async fn folders(&self, name: &str, folder: &str) -> Option<Vec<String>> {
         let named = self.0.fetcher.options.repos.named(name, &format!("/{folder}")).ok()?;
         let (url, fields) = (named.sources.into_iter().next()?, HeaderMap::new());
@@ -119,7 +121,7 @@ impl Prefetcher {
         Some(folders).filter(|folders| answer.status == StatusCode::OK && !folders.is_empty())
     }
 
-    /// Is there such a root? Then it is taken in.
+    /// Loads the top-level metadata at `path` if it exists, and returns whether it does.
     async fn meet(&self, name: &str, path: &str) -> bool {
         let Ok(root) = self.0.fetcher.options.repos.named(name, &format!("/{path}")) else { return false };
         if let Err(fault) = self.0.snapshots.refresh(&root.key, SITE_REMEMBERS, &self.0.pace).await {
@@ -132,13 +134,13 @@ impl Prefetcher {
         is_there
     }
 
-    /// Counts a root as one that is in use, and reads its lists.
+    /// Marks top-level metadata as in use and loads its package indexes.
     async fn take_in(&self, root: &Url) {
         self.0.fetcher.options.generations.note_asked(root, self.0.clock.now());
         self.begin(root).await;
     }
 
-    /// Reads the lists of a root of which none has been read.
+    /// Downloads an initial set of package indexes for `root`, unless one of its indexes has already been parsed.
     pub(super) async fn begin(&self, root: &Url) {
         for list in to_begin_with(root, self.0.fetcher.options.generations.unread(root), ARCH) {
             if let Err(fault) = self.0.snapshots.refresh_list(&list, &self.0.pace).await {
@@ -148,7 +150,7 @@ impl Prefetcher {
     }
 }
 
-/// The folders that a page of a web server links to.
+/// Extracts the subdirectory names from the links in an HTML directory listing.
 fn folders_in(page: &str) -> Vec<String> {
     let target = |rest: &str| {
         let (quote, rest) = match rest.chars().next()? {
@@ -161,7 +163,8 @@ fn folders_in(page: &str) -> Vec<String> {
     page.split("href=").skip(1).filter_map(target).collect()
 }
 
-/// Of all lists those that a machine like this one would read: for its processor, and of several compressions the shortest.
+/// Selects the package indexes that a machine with the CPU architecture `arch` would use, each in its smallest
+/// compression format.
 fn to_begin_with(root: &Url, lists: Vec<Listed>, arch: &'static str) -> Vec<Listed> {
     let Some(metadata) = root::place(root).and_then(|place| place.kind.metadata()) else { return Vec::new() };
     let mut shortest: BTreeMap<String, Listed> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Imports packages from a folder, such as a medium or a client's cache. A file is imported only if a repository in use names it and its digest is right.
+//! Imports packages from a directory, such as removable media or a client's package cache. A file is imported only if a
+//! known repository lists it and its digest matches.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -16,16 +17,16 @@ use crate::telemetry::status::Import;
 
 use super::plan;
 
-/// Most files that one import looks at.
+/// Maximum number of files examined in one import.
 const FILES_MAX: usize = 1_000_000;
 
-/// How deep folders may be nested.
+/// Maximum depth of subdirectories that are searched.
 const DEPTH_MAX: usize = 32;
 
-/// Most refused files that are named.
+/// Maximum number of rejected files that are reported by name.
 const REFUSED_MAX: usize = 20;
 
-/// The latest import.
+/// A shared handle to the progress of the most recent import.
 #[derive(Clone, Default)]
 pub struct Importing(Arc<Mutex<Option<Import>>>);
 
@@ -37,7 +38,7 @@ struct Candidate {
 }
 
 impl Importing {
-    /// Begins an import unless one is running. Returns its progress.
+    /// Starts an import unless one is already running, and returns the progress of the active import.
     pub fn begin(&self, fetcher: &Fetcher, folder: PathBuf) -> Import {
         let mut state = self.state();
         if let Some(under_way) = state.as_ref().filter(|import| !import.finished) {
@@ -48,7 +49,7 @@ impl Importing {
         Import::default()
     }
 
-    /// Its progress, if there was one.
+    /// Returns the progress of the most recent import, or `None` if there has been none.
     pub fn so_far(&self) -> Option<Import> {
         self.state().clone()
     }
@@ -108,10 +109,10 @@ impl Importing {
     }
 }
 
-/// Candidates for a file. Repositories may have different files under one name.
+/// The URLs and checksums that a local file might match. Repositories can have different files with the same name.
 type Targets = Vec<(Url, Promise)>;
 
-/// Stores a file under the first URL whose digest it has. Returns `false` if the node had it already.
+/// Caches a file under the first URL whose digest it matches. Returns `false` if it was already cached.
 async fn take(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Result<bool, String> {
     let mut refusal = "no repository in use has it with this length".to_owned();
     for (url, promise) in targets.iter().filter(|(_, promise)| promise.size == Some(candidate.size)) {
@@ -133,7 +134,7 @@ async fn take(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Re
     Err(refusal)
 }
 
-/// All files below a folder, by their names; links are not followed. Blocks.
+/// Finds all files under a directory and groups them by name. Symbolic links are not followed. This function blocks.
 fn files_below(folder: &Path) -> Result<HashMap<String, Vec<Candidate>>, String> {
     let mut files: HashMap<String, Vec<Candidate>> = HashMap::new();
     let mut folders = vec![(folder.to_owned(), 0)];
@@ -161,7 +162,7 @@ fn files_below(folder: &Path) -> Result<HashMap<String, Vec<Candidate>>, String>
     Ok(files)
 }
 
-/// The files that repositories name, each with what it may be. Reads all lists once.
+/// Matches local files by name against the known packages, in a single pass over all package indexes.
 fn meant(outlooks: &[Outlook], files: HashMap<String, Vec<Candidate>>) -> BTreeMap<Candidate, Targets> {
     let mut found: BTreeMap<Candidate, Targets> = BTreeMap::new();
     for outlook in outlooks {

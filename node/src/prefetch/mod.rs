@@ -1,8 +1,10 @@
-//! Fetches ahead: new versions of popular packages before anybody asks for them, and the packages of a list with their dependencies.
+//! Downloads packages before clients request them: new versions of popular packages, and the packages listed in
+//! `prepopulate` with their dependencies.
 //!
-//! It plans with the metadata that clients have requested through this node. It fetches as a client would: it asks the site first, each file
-//! crosses the uplink once, and its digest is checked. Each node plans for itself. Nodes with the same plan share the work by home; what one
-//! of them leaves undone the others do a little later.
+//! The plan is based on the metadata that clients have requested through this node. Downloads work like client
+//! requests: other nodes are tried first, each file crosses the uplink once, and its digest is verified. Each node
+//! makes its own plan. If several nodes plan the same file, its coordinator downloads it, and the others take over if
+//! that does not happen in time.
 
 mod configured;
 mod import;
@@ -28,28 +30,29 @@ use crate::os::{entropy, tasks};
 use crate::snapshots::Snapshots;
 use crate::telemetry::status;
 
-/// A package is popular from this many requests on; older requests count less.
+/// The demand at which a package counts as popular. Demand is a request count in which older requests weigh less.
 const POPULAR_FROM: f64 = 1.5;
 
-/// At most this many popular packages are kept up to date.
+/// Maximum number of popular packages that are kept up to date.
 const POPULAR_MAX: usize = 2000;
 
-/// How long this node waits for the node whose task a download is.
+/// How long to wait for a file's coordinator to download it before this node does so.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// How often it checks whether that node has done it.
+/// How often to check whether the coordinator has downloaded a file.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// How long it waits for more metadata before it plans: lists follow their root, often many at once.
+/// How long to wait for further metadata before planning, because many package indexes often follow the top-level
+/// metadata.
 const GATHER: Duration = Duration::from_millis(500);
 
-/// How long the site relies on an answer of upstream about metadata.
+/// How long the site reuses upstream's response about metadata before the prefetcher revalidates it.
 const SITE_REMEMBERS: Duration = Duration::from_secs(600);
 
-/// Percentage of the cache that may be filled ahead.
+/// The maximum size of a prefetch plan, as a percentage of the cache size.
 const OF_CACHE: u64 = 25;
 
-/// See the module head. Cheap to clone.
+/// A handle to the background task that downloads packages ahead of demand. It is cheap to clone.
 #[derive(Clone)]
 pub struct Prefetcher(Arc<Inner>);
 
@@ -61,7 +64,7 @@ struct Inner {
     clock: Clock,
     pace: Arc<Pace>,
     state: Mutex<State>,
-    /// Wakes it for a round that somebody has called for.
+    /// Wakes the prefetcher when a round is requested manually.
     call: Notify,
 }
 
@@ -72,9 +75,9 @@ struct State {
     missing: Vec<String>,
     is_cut: bool,
     rounds: u64,
-    /// A round was called for and has not begun.
+    /// Whether a round has been requested manually and has not started yet.
     called: bool,
-    /// A round that was called for is running. It ignores the window.
+    /// Whether the current round was requested manually, in which case it ignores the prefetch window.
     is_urgent: bool,
 }
 
@@ -82,19 +85,19 @@ struct State {
 enum Doing {
     #[default]
     Nothing,
-    /// Asks upstream for new metadata.
+    /// Checking upstream for new metadata.
     Looking,
     Planning,
     Fetching,
-    /// Waits for its window.
+    /// Waiting for the prefetch window to open.
     Waiting,
 }
 
-/// A package of the plan.
+/// A planned download and its progress.
 struct Item {
     wanted: Wanted,
     phase: Phase,
-    /// Since when it has been wanted.
+    /// When the file first appeared in a plan.
     since: Timestamp,
 }
 
@@ -113,18 +116,18 @@ impl Prefetcher {
         Self(Arc::new(Inner { config, snapshots, fetcher, site, clock, pace, state, call }))
     }
 
-    /// Runs as long as the node. Unless it is enabled, it only works when called.
+    /// Runs the prefetcher until the node stops. If prefetching is disabled, only manually requested rounds run.
     pub async fn run(self) {
         let mut news = self.0.fetcher.options.generations.changes();
         let stagger = u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default());
-        // For what an earlier run has left undone, and for the first machine.
+        // Check metadata at startup, to finish what a previous run left undone and to prepare for the first client.
         let mut looks = self.wants_configured();
         loop {
             let is_called = std::mem::take(&mut self.state().called);
             if is_called || self.0.config.enabled {
                 self.round(looks || is_called, is_called).await;
             }
-            // The call may have ended the wait for a window.
+            // A round may have been requested during the last one, whose wait for the window consumed the notification.
             if self.state().called {
                 continue;
             }
@@ -141,17 +144,18 @@ impl Prefetcher {
         }
     }
 
-    /// Begins a round now, whatever the window. Returns how many rounds will have ended with it.
+    /// Requests an immediate round, regardless of the prefetch window. Returns the value that the round counter will
+    /// have once that round has finished.
     pub fn call(&self) -> u64 {
         let mut state = self.state();
         state.called = true;
-        // Ends the wait of a round for its window, too.
+        // This also releases a round that is waiting for the prefetch window.
         state.is_urgent = true;
         self.0.call.notify_one();
         state.rounds + 1 + u64::from(state.doing != Doing::Nothing)
     }
 
-    /// Its progress.
+    /// Returns the prefetcher's current activity and progress.
     pub fn status(&self) -> status::Prefetcher {
         let state = self.state();
         let present = || state.items.iter().filter(|item| item.phase == Phase::Present);
@@ -178,7 +182,7 @@ impl Prefetcher {
         }
     }
 
-    /// The plan, the most wanted first.
+    /// Returns the planned downloads, highest priority first.
     pub fn list(&self) -> Vec<status::Prefetch> {
         let prefetch = |item: &Item| status::Prefetch {
             name: item.wanted.name.clone(),
@@ -222,7 +226,8 @@ impl Prefetcher {
         schedule::until_open(self.0.config.window, now.since(now.midnight()).as_secs())
     }
 
-    /// Waits for the window, unless the round was called for. Downloads pause meanwhile.
+    /// Waits until the prefetch window is open, unless the round was requested manually. Downloads are paused during
+    /// the wait.
     async fn window(&self) {
         loop {
             let until_open = self.until_open(self.0.clock.wall());
@@ -233,7 +238,7 @@ impl Prefetcher {
             self.0.pace.open(false);
             let doing = std::mem::replace(&mut self.state().doing, Doing::Waiting);
             tokio::select! {
-                // The clock may be set meanwhile.
+                // Check again at least once a minute, in case the system clock is changed.
                 () = tokio::time::sleep(until_open.min(Duration::from_secs(60))) => {}
                 () = self.0.call.notified() => {}
             }
@@ -241,7 +246,7 @@ impl Prefetcher {
         }
     }
 
-    /// One round: new metadata if it is due, a plan, the downloads.
+    /// Runs one round: checks for new metadata if `looks` is set, makes a plan, and downloads the planned files.
     async fn round(&self, looks: bool, is_urgent: bool) {
         self.state().is_urgent = is_urgent;
         self.window().await;
@@ -251,7 +256,7 @@ impl Prefetcher {
         loop {
             let mut news = self.0.fetcher.options.generations.changes();
             self.plan().await;
-            // The window may close meanwhile.
+            // Keep checking the window while downloading, so that downloads pause when it closes.
             let closes = async {
                 loop {
                     self.window().await;
@@ -260,7 +265,7 @@ impl Prefetcher {
             };
             tokio::select! {
                 () = self.fetch(is_urgent) => break,
-                // Plan anew with the new metadata. The current download goes on, and the new plan joins it.
+                // New metadata requires a new plan. The current download continues, and the new plan joins it.
                 Ok(()) = news.changed() => tokio::time::sleep(GATHER).await,
                 () = closes => {}
             }
@@ -270,7 +275,7 @@ impl Prefetcher {
         state.rounds += 1;
     }
 
-    /// Revalidates the metadata that clients use.
+    /// Revalidates the metadata of the repositories in use and downloads any missing package indexes.
     async fn look(&self) {
         self.state().doing = Doing::Looking;
         self.meet_configured().await;
@@ -282,7 +287,7 @@ impl Prefetcher {
             }
         }
         for outlook in fetcher.options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now)) {
-            // Clients that have the lists do not ask a new node for them.
+            // Clients that already have the package indexes never request them from a new node, so fetch them here.
             self.begin(&outlook.url).await;
             for list in &outlook.lacking {
                 if let Err(fault) = snapshots.refresh_list(list, &self.0.pace).await {
@@ -320,7 +325,8 @@ impl Prefetcher {
         (state.items, state.missing, state.is_cut) = (items, made.missing, made.is_cut);
     }
 
-    /// Fetches the plan: first this node's share, then what other nodes have left undone.
+    /// Downloads the planned files: first those that this node coordinates, then those that other nodes have not
+    /// fetched.
     async fn fetch(&self, is_urgent: bool) {
         self.state().doing = Doing::Fetching;
         for is_own in [true, false] {
@@ -354,13 +360,13 @@ impl Prefetcher {
         }
     }
 
-    /// Is it this node that is to fetch it, if several want to?
+    /// Returns whether this node is the coordinator for the file, and so responsible for downloading it.
     fn is_home_of(&self, wanted: &Wanted) -> bool {
         let (key, classified) = self.0.fetcher.options.meant(&wanted.url, wanted.promise.as_ref());
         self.0.site.is_alone() || self.0.site.is_home_of(&classified.key(&key))
     }
 
-    /// Waits a while for the node whose task it is. Returns whether the site has it then.
+    /// Waits until `GRACE` after `since` for another node to download the file. Returns whether the site now has it.
     async fn comes_elsewhere(&self, wanted: &Wanted, since: Timestamp) -> bool {
         loop {
             if self.0.fetcher.is_in_site(&wanted.url, wanted.promise.as_ref()).await {

@@ -1,5 +1,5 @@
-//! Plans what to fetch ahead: new versions of popular packages, and the listed packages with their dependencies. Pure: the same metadata gives the
-//! same plan.
+//! Decides what to prefetch: new versions of popular packages, and the packages in `prepopulate` with their
+//! dependencies. The same inputs always produce the same plan.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -10,70 +10,71 @@ use crate::os::clock::Timestamp;
 use crate::repository::catalogue::{Catalogue, Stock};
 use crate::repository::{Listed, Outlook, Promise, asked_at, resolve, root};
 
-/// A repository is in use for this long after the last request.
+/// How long a repository counts as in use after the last request for its top-level metadata.
 const IN_USE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Assumed size of an image whose length is unknown, in bytes. Images of installation trees are no larger.
+/// The size in bytes assumed for an image of unknown size. Images in installation trees do not exceed it.
 const IMAGE: u64 = 1024 * 1024 * 1024;
 
-/// Most files of a plan.
+/// Maximum number of files in a plan.
 const WANTED_MAX: usize = 20_000;
 
-/// Most missing packages that a plan names.
+/// Maximum number of missing packages that a plan reports.
 const MISSING_MAX: usize = 100;
 
-/// The machine and the wishes that a plan is for.
+/// The packages to plan for and the size limit of the plan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Wishes<'w> {
-    /// Packages as [`called_by_path`] calls them, with their demand.
+    /// Popular packages with their demand, named as by [`called_by_path`].
     pub popular: &'w [(String, f64)],
-    /// The packages of the list: names or patterns.
+    /// The package names and patterns from `prepopulate`.
     pub listed: &'w [String],
-    /// Most bytes that the plan may take.
+    /// The maximum total size of the planned files, in bytes.
     pub bytes_max: u64,
 }
 
-/// A file to fetch.
+/// A file that the plan selects for download.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Wanted {
     pub url: Url,
-    /// `NAME:ARCHITECTURE`.
+    /// The package as `NAME:ARCHITECTURE`, or the file name of an image.
     pub name: String,
     pub version: String,
     pub size: u64,
-    /// Its digest and size, if the repository has them.
+    /// The expected checksum, if the repository provides one.
     pub promise: Option<Promise>,
     pub why: Why,
 }
 
-/// Why a file is wanted.
+/// The reason why a file is in the plan.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Why {
-    /// A new version of a popular package, with the demand for it.
+    /// The file is a new version of a popular package. The value is the package's demand.
     Popular(f64),
-    /// The list names it.
+    /// The file matches an entry in `prepopulate`.
     Listed,
-    /// A dependency of a listed package.
+    /// The file is a dependency of a package in `prepopulate`.
     Needed,
 }
 
-/// See the module head.
+/// The files to prefetch, and the requested packages that could not be found.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Plan {
-    /// The most wanted first, without duplicates.
+    /// The files to download, highest priority first and without duplicates.
     pub wanted: Vec<Wanted>,
-    /// Packages that no repository in use has, and the package that needs each.
+    /// Descriptions of the packages that no repository in use has. For a dependency, this includes the package that
+    /// needs it.
     pub missing: Vec<String>,
-    /// Not everything fits.
+    /// Whether files were left out because of the size or count limit.
     pub is_cut: bool,
 }
 
-/// Do clients use this repository?
+/// Returns whether a client has requested the repository's top-level metadata within `IN_USE`.
 pub(super) fn is_in_use(outlook: &Outlook, now: Timestamp) -> bool {
     now.since(outlook.asked_at) <= IN_USE
 }
 
-/// Makes the plan. It reads every package of every repository in use, which takes some tenths of a second.
+/// Builds the prefetch plan. This scans every package of every repository in use, which takes a few tenths of a second.
 pub(super) fn plan(outlooks: &[Outlook], wishes: Wishes<'_>, now: Timestamp) -> Plan {
     let in_use: Vec<&Outlook> = outlooks.iter().filter(|outlook| is_in_use(outlook, now)).collect();
     let (listed, missing) = listed(&in_use, wishes.listed);
@@ -95,7 +96,8 @@ pub(super) fn plan(outlooks: &[Outlook], wishes: Wishes<'_>, now: Timestamp) -> 
     plan
 }
 
-/// The newest version of each popular package, if an earlier generation did not have it.
+/// Selects the newest version of each popular package if it is new since the earlier generation. The result is sorted
+/// by demand.
 fn popular(outlooks: &[&Outlook], popular: &[(String, f64)]) -> Vec<Wanted> {
     let demands: HashMap<&str, f64> = popular.iter().map(|(name, demand)| (name.as_str(), *demand)).collect();
     let mut wanted = Vec::new();
@@ -132,13 +134,13 @@ fn popular(outlooks: &[&Outlook], popular: &[(String, f64)]) -> Vec<Wanted> {
     wanted
 }
 
-/// The lists of packages that machines of one kind use.
+/// The package indexes used by machines with the same family, release and architecture.
 #[derive(Default)]
 struct Group<'o> {
     lists: Vec<(&'o Outlook, &'o Catalogue)>,
 }
 
-/// The listed packages with their dependencies for each kind of machine, and what is missing.
+/// Resolves `names` and their dependencies for each kind of machine. Returns the files and the missing packages.
 fn listed(outlooks: &[&Outlook], names: &[String]) -> (Vec<Wanted>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (mut wanted, mut unmet) = (Vec::new(), BTreeSet::new());
@@ -149,7 +151,7 @@ fn listed(outlooks: &[&Outlook], names: &[String]) -> (Vec<Wanted>, Vec<String>)
         let stock = Stock(group.lists.iter().map(|(_, list)| *list).collect());
         let resolution =
             resolve::resolve(&stock, metadata, Some(arch).filter(|arch| !arch.is_empty()).map(|it| &**it), &names);
-        // The listed packages come first: one for a name, any number for a pattern.
+        // Add every package as a dependency for now. Those that match `names` are marked as listed below.
         for index in &resolution.packages {
             let Some((list, index)) = stock.find(*index) else { continue };
             let Some((outlook, _)) = group.lists.iter().find(|(_, one)| std::ptr::eq(*one, list)) else { continue };
@@ -177,7 +179,7 @@ fn listed(outlooks: &[&Outlook], names: &[String]) -> (Vec<Wanted>, Vec<String>)
     }
     let images = images(outlooks, &names);
     let is_image = |name: &str| images.iter().any(|image| resolve::fits(name, &image.name));
-    // Only what no kind of machine has is missing.
+    // Report a name as missing only if it was not found for any kind of machine.
     let is_unknown = |name: &str| groups.is_empty() || unknown.get(name) == Some(&groups.len());
     let nowhere = names.iter().filter(|name| is_unknown(name) && !is_image(name));
     let missing = nowhere.map(|name| (*name).to_owned()).chain(unmet);
@@ -186,7 +188,7 @@ fn listed(outlooks: &[&Outlook], names: &[String]) -> (Vec<Wanted>, Vec<String>)
     (wanted, missing)
 }
 
-/// The listed files of installation trees.
+/// Returns the files in installation trees whose names match one of `names`.
 fn images(outlooks: &[&Outlook], names: &[&str]) -> Vec<Wanted> {
     let wanted = |image: &Listed| {
         let name = image.url.as_str().rsplit('/').next()?;
@@ -200,7 +202,8 @@ fn images(outlooks: &[&Outlook], names: &[&str]) -> Vec<Wanted> {
 
 type Kind = (Family, Option<String>, String);
 
-/// Lists by family, release and architecture. Lists of an unknown release belong to every release.
+/// Groups package indexes by family, release and architecture. An index whose release is unknown joins the groups of
+/// all releases.
 fn groups<'o>(outlooks: &[&'o Outlook]) -> BTreeMap<Kind, Group<'o>> {
     let mut groups: BTreeMap<Kind, Group<'o>> = BTreeMap::new();
     let mut for_all = Vec::new();
@@ -229,7 +232,8 @@ fn groups<'o>(outlooks: &[&'o Outlook]) -> BTreeMap<Kind, Group<'o>> {
     groups
 }
 
-/// The architecture of most packages of a list; empty if all fit any machine. `None` for a list of sources.
+/// Returns the most common architecture in a package index, or an empty string if all its packages are
+/// architecture-independent. Returns `None` if it has no binary packages.
 fn main_arch(list: &Catalogue) -> Option<String> {
     let family = list.metadata();
     let counted = || list.arches().iter().filter(|(arch, _)| !family.is_source(arch));
@@ -238,13 +242,13 @@ fn main_arch(list: &Catalogue) -> Option<String> {
     Some(most.map(|(arch, _)| arch.clone()).unwrap_or_default())
 }
 
-/// The release that a repository belongs to, by the URL of its root.
+/// Infers a repository's distribution release from the URL of its top-level metadata.
 fn release(root: &Url) -> Option<String> {
     let folders: Vec<&str> = root.path().split('/').filter(|folder| !folder.is_empty()).collect();
     root::place(root)?.kind.metadata()?.release(&folders)
 }
 
-/// A file of a list, with its path below the base.
+/// Builds the plan entry for the package at `index` in `list`. Also returns its path relative to the base URL.
 pub(super) fn file(outlook: &Outlook, list: &Catalogue, index: usize, why: Why) -> Option<(String, Wanted)> {
     let package = list.package(index)?;
     let url = asked_at(&outlook.base, &package.path)?;
@@ -268,7 +272,7 @@ mod tests {
         Arc::new(Catalogue::open(&path).unwrap())
     }
 
-    /// Of lines `NAME VERSION ARCH SIZE [needs]`.
+    /// Builds a Debian catalogue from lines of the form `NAME VERSION ARCH SIZE [DEPENDENCIES]`.
     fn debs(lines: &str) -> Arc<Catalogue> {
         let paragraph = |line: &str| {
             let mut words = line.splitn(5, ' ');

@@ -1,10 +1,11 @@
-//! When to fetch ahead. Pure.
+//! Pure functions that determine when the prefetcher runs.
 
 use std::time::Duration;
 
 const DAY: u64 = 24 * 3600;
 
-/// Time until the window opens; zero if it is open. Its start and end are minutes of the day; an end before the start is on the next day.
+/// Returns the time until the prefetch window opens, or zero if it is open. The window's start and end are minutes
+/// since midnight. An end before the start means the next day.
 pub(super) fn until_open(window: Option<(u16, u16)>, second_of_day: u64) -> Duration {
     let Some((start, end)) = window.map(|(start, end)| (u64::from(start) * 60, u64::from(end) * 60)) else {
         return Duration::ZERO;
@@ -13,12 +14,13 @@ pub(super) fn until_open(window: Option<(u16, u16)>, second_of_day: u64) -> Dura
         true => (start..end).contains(&second_of_day),
         false => second_of_day >= start || second_of_day < end,
     };
-    // Start and end are the same: the whole day.
+    // A window with the same start and end is open all day.
     if is_open || start == end { Duration::ZERO } else { Duration::from_secs((start + DAY - second_of_day) % DAY) }
 }
 
-/// Time until the next look for new metadata. All nodes look at about the same time, so that the first one asks upstream for all. Each adds a
-/// delay of its own (`stagger`, any number), so that there is a first one.
+/// Returns the time until the next check for new metadata. All nodes check at about the same time, so that they can
+/// share one upstream request. Each node adds a small delay derived from `stagger`, an arbitrary number, so that one of
+/// them goes first.
 pub(super) fn until_look(interval: Duration, now_millis: u64, stagger: u64) -> Duration {
     let interval = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX).max(1);
     let stagger = stagger % (interval / 4).clamp(1, 60_000);
