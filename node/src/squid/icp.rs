@@ -1,59 +1,61 @@
-//! The Internet Cache Protocol, version 2 (RFC 2186), as far as somebody needs it who is asked and does not ask. Pure.
+//! Encodes and decodes the Internet Cache Protocol, version 2 (RFC 2186). Only the parts that a responder needs are
+//! implemented.
 //!
 //! ```text
 //! opcode (1)  version (1)  length (2)  request number (4)  options (4)  option data (4)  sender (4)
-//! a query:  requester (4), the URL, a zero      an answer:  the URL, a zero
+//! query:  requester (4), URL, NUL      response:  URL, NUL
 //! ```
-//! An answer is shorter than its query, and no answer is ever answered: nobody is flooded by way of this node.
+//! A response is always shorter than its query, and the node never replies to a response, so it cannot be used to
+//! amplify traffic.
 
-/// Longest datagram (RFC 2186 section 2).
+/// Maximum size of an ICP datagram, in bytes (RFC 2186 section 2).
 pub const LEN_MAX: usize = 16 * 1024;
 
 const HEADER_LEN: usize = 20;
 const VERSION: u8 = 2;
 const QUERY: u8 = 1;
 
-/// A question for a URL.
+/// An ICP query about whether a URL is cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Query<'a> {
-    /// Chosen by the one who asks, who knows the answer by it.
+    /// The request number, which the sender uses to match the response to its query.
     pub number: u32,
-    /// As it came; not yet known to be one.
+    /// The URL exactly as received. It has not been validated.
     pub url: &'a str,
 }
 
-/// The answer about a URL.
+/// The result that an ICP response reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It can be had here without anybody being asked outside of the site.
+    /// The URL can be served from within the site, without contacting upstream.
     Hit,
-    /// It cannot, and may be asked for here all the same.
+    /// The URL is not cached, but the sender can still request it from this node.
     Miss,
-    /// It cannot, and had better be asked for elsewhere.
+    /// The URL is not cached, and the sender should request it elsewhere.
     MissNoFetch,
-    /// It is no URL.
+    /// The query does not contain a valid URL.
     Error,
-    /// The asker gets nothing here.
+    /// The sender is not permitted to use this node.
     Denied,
 }
 
-/// Why a datagram is not answered.
+/// The reason why a datagram is dropped without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refused {
-    /// Longer than [`LEN_MAX`].
+    /// The datagram is longer than [`LEN_MAX`].
     TooLong,
-    /// Of another version.
+    /// The datagram uses an ICP version other than 2.
     Version,
-    /// No question for a URL: an answer, or what nobody uses any more.
+    /// The datagram is not a query. It is a response or has an obsolete opcode.
     Opcode,
-    /// Its length, or its text, is not what it has to be.
+    /// The datagram has an invalid length or invalid URL text.
     Malformed,
 }
 
 impl Verdict {
     pub const ALL: [Self; 5] = [Self::Hit, Self::Miss, Self::MissNoFetch, Self::Error, Self::Denied];
 
-    /// The number on the wire (RFC 2186 section 2).
+    /// Returns the ICP opcode for this result (RFC 2186 section 2).
     fn opcode(self) -> u8 {
         match self {
             Self::Hit => 2,
@@ -64,7 +66,7 @@ impl Verdict {
         }
     }
 
-    /// For metrics.
+    /// Returns the metric label for this result.
     pub fn word(self) -> &'static str {
         match self {
             Self::Hit => "hit",
@@ -79,7 +81,7 @@ impl Verdict {
 impl Refused {
     pub const ALL: [Self; 4] = [Self::TooLong, Self::Version, Self::Opcode, Self::Malformed];
 
-    /// For metrics.
+    /// Returns the metric label for this reason.
     pub fn word(self) -> &'static str {
         match self {
             Self::TooLong => "too-long",
@@ -90,10 +92,10 @@ impl Refused {
     }
 }
 
-/// Reads a datagram.
+/// Parses a datagram as an ICP query.
 ///
 /// # Errors
-/// It is no question for a URL; then it is not to be answered.
+/// Fails if the datagram is not a valid query. The caller must not respond to it.
 pub fn parse(datagram: &[u8]) -> Result<Query<'_>, Refused> {
     if datagram.len() > LEN_MAX {
         return Err(Refused::TooLong);
@@ -116,22 +118,22 @@ pub fn parse(datagram: &[u8]) -> Result<Query<'_>, Refused> {
     }
 }
 
-/// The datagram that answers a query.
+/// Encodes the response to `query`.
 pub fn answer(query: &Query<'_>, verdict: Verdict) -> Vec<u8> {
     datagram(verdict.opcode(), query.number, &[], query.url)
 }
 
-/// The datagram that asks: for tests.
+/// Encodes a query. Only tests use this.
 pub fn question(query: &Query<'_>) -> Vec<u8> {
     datagram(QUERY, query.number, &[0; 4], query.url)
 }
 
-/// No options, and no sender: who gets it sees where it comes from.
+/// Encodes an ICP message. The options and sender address are zero, because the receiver sees the UDP source address.
 fn datagram(opcode: u8, number: u32, before: &[u8], url: &str) -> Vec<u8> {
     let len = HEADER_LEN + before.len() + url.len() + 1;
     let mut datagram = Vec::with_capacity(len);
     datagram.extend([opcode, VERSION]);
-    // The answer is shorter than the datagram of the question.
+    // The length fits in 16 bits, because a response is shorter than the query that it replies to.
     datagram.extend(u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
     datagram.extend(number.to_be_bytes());
     datagram.extend([0; 12]);
@@ -152,7 +154,7 @@ mod tests {
         question(&Query { number: 0x0102_0304, url: URL })
     }
 
-    /// As a Squid sends it: with its address, and wishes that nobody here fulfils.
+    /// Squid's queries include a requester address and option flags, both of which the node ignores.
     #[test]
     fn a_question_of_squid() {
         let mut bytes = b"\x01\x02\x00\x2c\x00\x00\x00\x07\x40\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00".to_vec();

@@ -1,54 +1,55 @@
-//! The lines that Squid exchanges with a helper program (its `url_rewrite_program` and `store_id_program`). Pure.
+//! The line protocol that Squid uses with its `url_rewrite_program` and `store_id_program` helpers. This module does no
+//! I/O.
 //!
 //! ```text
-//! [CHANNEL] URL CLIENT/NAME USER METHOD key=value…     asked
-//! [CHANNEL] OK key="value"…     or ERR: all stays as it is     answered
+//! request:   [CHANNEL] URL CLIENT/NAME USER METHOD key=value…
+//! response:  [CHANNEL] OK key="value"…     or ERR to leave the request unchanged
 //! ```
-//! With `concurrency=N` Squid numbers its lines and takes answers in any order; without it there are no numbers. Which it is can be
-//! seen: no URL is a number. A URL comes with its escapes as the client sent them. An unquoted value of an answer would have its
-//! RFC 1738 escapes taken out, so that all values are quoted.
+//! With `concurrency=N`, Squid starts each request with a channel number and accepts responses in any order. The parser
+//! detects this automatically, because a URL is never a number. URLs arrive percent-encoded as the client sent them.
+//! Response values are always quoted, because Squid would decode the RFC 1738 escapes in an unquoted value.
 
 use std::net::IpAddr;
 
-/// Longest line in bytes, which is more than Squid sends.
+/// Maximum line length in bytes. Squid never sends lines this long.
 pub const LEN_MAX: usize = 32 * 1024;
 
-/// Longest number of a channel in digits.
+/// Maximum number of digits in a channel number.
 const CHANNEL_MAX: usize = 20;
 
-/// A question of Squid's.
+/// A parsed request from Squid to a helper program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Line<'a> {
     pub channel: Option<&'a str>,
     pub url: &'a str,
-    /// Squid's client, if Squid names it.
+    /// The address of Squid's client, if the line includes it.
     pub client: Option<IpAddr>,
-    /// With which method, if it says so.
+    /// The client's HTTP method, if the line includes it.
     pub method: Option<&'a str>,
 }
 
-/// An answer to Squid.
+/// A helper program's response to Squid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply<'a> {
-    /// All stays as it is. It is no failure.
+    /// Squid leaves the request unchanged. This is sent as `ERR`, but it does not indicate a failure.
     Unchanged,
-    /// Squid asks for this instead, and the client does not learn of it.
+    /// Squid fetches this URL instead, without telling the client.
     Rewrite(&'a str),
-    /// The client is sent there (302).
+    /// Squid redirects the client to this URL with status 302.
     Redirect(&'a str),
-    /// It is stored under this name.
+    /// Squid caches the response under this store ID.
     StoreId(&'a str),
 }
 
-/// Cuts what is read into lines, whose length is bounded.
+/// Splits a byte stream into lines of at most `LEN_MAX` bytes.
 #[derive(Debug, Default)]
 pub struct Splitter {
     begun: Vec<u8>,
-    /// The rest of a line that is too long is thrown away.
+    /// Whether the current line has exceeded `LEN_MAX`, so that the rest of it is being discarded.
     skipping: bool,
 }
 
-/// A line without its end; of one that is too long nothing but its beginning.
+/// A line without its terminator. An overlong line is truncated to `LEN_MAX` bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut<'a> {
     Whole(&'a [u8]),
@@ -56,7 +57,7 @@ pub enum Cut<'a> {
 }
 
 impl Splitter {
-    /// Takes what was read next; `each` gets every line that ends in it.
+    /// Processes the next chunk of input and calls `each` for every line that it completes.
     pub fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(Cut<'_>)) {
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
             self.keep(&bytes[..end]);
@@ -77,7 +78,7 @@ impl Splitter {
 }
 
 impl<'a> Line<'a> {
-    /// Reads a line; what is no URL in it is for others to say. `None`: there is none in it.
+    /// Parses a request line without validating the URL. Returns `None` if the line is not UTF-8 or has no URL field.
     pub fn read(line: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let mut words = text.split(' ').filter(|word| !word.is_empty()).peekable();
@@ -89,7 +90,7 @@ impl<'a> Line<'a> {
     }
 }
 
-/// The number that a line begins with, also of one that cannot be read.
+/// Returns the channel number at the start of a line, even if the rest of the line is invalid.
 pub fn channel(line: &[u8]) -> Option<&str> {
     let word = line.split(|byte| *byte == b' ').next()?;
     std::str::from_utf8(word).ok().filter(|word| is_channel(word))
@@ -99,7 +100,7 @@ fn is_channel(word: &str) -> bool {
     (1..=CHANNEL_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Adds the line that answers.
+/// Appends a response line to `out`.
 pub fn write(out: &mut Vec<u8>, channel: Option<&str>, reply: Reply<'_>) {
     if let Some(channel) = channel {
         out.extend(channel.as_bytes());
@@ -119,7 +120,7 @@ fn quoted(out: &mut Vec<u8>, key: &str, value: &str) {
     out.extend(b"=\"");
     for byte in value.bytes() {
         match byte {
-            // It would end the line. No URL has one.
+            // Drop line breaks, which would end the response early. Valid URLs never contain them.
             b'\n' | b'\r' => continue,
             b'"' | b'\\' => out.push(b'\\'),
             _ => {}
@@ -191,7 +192,7 @@ mod tests {
         assert_eq!(answer(None, Reply::StoreId("http://a/")), "OK store-id=\"http://a/\"\n");
     }
 
-    /// All lines, with whether they are whole.
+    /// Feeds `pieces` to a `Splitter` and returns each line with a flag that is false if it was truncated.
     fn cut(pieces: &[&[u8]]) -> Vec<(bool, Vec<u8>)> {
         let (mut splitter, mut lines) = (Splitter::default(), Vec::new());
         for piece in pieces {
@@ -229,7 +230,7 @@ mod tests {
             let _ = (Line::read(&line), channel(&line));
         }
 
-        /// As Squid reads a quoted value: a backslash takes away the meaning of the next character.
+        /// Decodes the value as Squid does, where a backslash escapes the next character.
         #[test]
         fn a_value_is_read_as_it_was_meant(value in "[!-~]{0,40}") {
             let line = answer(Some("5"), Reply::StoreId(&value));

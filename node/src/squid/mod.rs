@@ -1,5 +1,5 @@
-//! Beside Squid: what a Squid asks of this node over ICP, its configuration, and the programs that it runs to rewrite URLs and to
-//! name what it stores. Decisions are pure; the sockets and pipes are thin.
+//! Squid integration: the ICP responder, generated Squid configuration, and the URL rewrite and store ID helper
+//! programs. Decisions are pure functions, with a thin layer for sockets and pipes.
 
 pub mod icp;
 pub mod lines;

@@ -1,5 +1,5 @@
-//! Answers ICP (RFC 2186, RFC 2187): whether the site has something, in the time that a datagram takes. Asks nobody, neither upstream
-//! nor a peer: what peers have is known here.
+//! Responds to ICP queries (RFC 2186, RFC 2187) about whether the site has a URL cached. Responses are fast because
+//! they need no request to upstream or to a peer: this node already knows what its peers have.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,31 +19,32 @@ use crate::proxy::Proxy;
 use crate::repository::Configured;
 use crate::telemetry::Telemetry;
 
-/// Questions being looked up at the same time; of more it is said at once that they had better be asked elsewhere.
+/// Maximum number of concurrent lookups. Further queries immediately get `Verdict::MissNoFetch`.
 const LOOKUPS_MAX: usize = 256;
 
-/// An answer that takes longer would come too late: a Squid waits some two seconds at most, and each client waits with it.
+/// Timeout for a lookup, after which it counts as a miss. Squid waits about two seconds at most, and its client waits
+/// too.
 const PATIENCE: Duration = Duration::from_millis(200);
 
-/// Datagrams that may wait for their turn.
+/// The socket buffer size for datagrams that are waiting to be processed, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// See the module head.
+/// The ICP server, which tells Squid whether the site has a URL cached.
 pub struct Responder {
     pub proxy: Proxy,
     pub repos: Arc<Configured>,
     pub clients: config::Clients,
-    /// The treatment of requests that are for no package.
+    /// How the node handles requests that are not for repository content.
     pub other: Other,
     pub telemetry: Arc<Telemetry>,
-    /// Is this node about to stop? Then nobody is to begin anything here.
+    /// Returns whether this node is about to stop, in which case Squid should not send it cache misses.
     pub is_leaving: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
-/// A socket for ICP. To be called in a runtime.
+/// Binds the UDP socket for ICP. This must be called within a Tokio runtime.
 ///
 /// # Errors
-/// The address is in use, or none of this machine.
+/// Fails if the address is in use or does not belong to this machine.
 pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let (socket, _) = net::bind_udp(address, BUFFER_BYTES)?;
     socket.set_nonblocking(true)?;
@@ -51,7 +52,7 @@ pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 impl Responder {
-    /// Answers until `stop` says so.
+    /// Responds to queries until `stop` becomes true.
     pub async fn serve(self: Arc<Self>, socket: UdpSocket, mut stop: watch::Receiver<bool>) {
         let socket = match AnsweringSocket::new(socket) {
             Ok(socket) => Arc::new(socket),
@@ -70,7 +71,8 @@ impl Responder {
                     datagrams.for_each(|datagram| self.received(&socket, &lookups, datagram, asker));
                 }
                 Err(error) => {
-                    // An answer that nobody wanted comes back as an error of the socket; a broken socket must not burn.
+                    // A rejected response shows up as a socket error. Pause briefly so that a broken socket cannot
+                    // cause a busy loop.
                     tracing::debug!(%error, "ICP");
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }

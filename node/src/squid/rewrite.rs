@@ -1,5 +1,5 @@
-//! Rewrites the URLs of packages for Squid, so that it fetches them from a node. Pure. When no node is alive, URLs stay as they are and Squid goes to
-//! upstream.
+//! Rewrites package URLs so that Squid fetches them from a node. If no node is up, URLs stay unchanged and Squid
+//! fetches from upstream. This module does no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,19 +9,19 @@ use super::lines::Line;
 use crate::content::Url;
 use crate::family::classify;
 
-/// Clients that are remembered; whoever is forgotten is sent to a node once more.
+/// Maximum number of clients that `Returned` tracks. An evicted client is redirected to a node once more.
 const CLIENTS_MAX: usize = 16 * 1024;
 
-/// The nodes that may be asked now.
+/// The nodes that are currently available for requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Nodes(Vec<Node>);
 
-/// A node as clients reach it.
+/// A node and the address at which clients reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Its identity, which never changes.
+    /// The node's permanent ID.
     pub id: String,
-    /// `HOST:PORT`.
+    /// The node's address as `HOST:PORT`.
     pub address: String,
 }
 
@@ -30,12 +30,12 @@ impl Nodes {
         Self(nodes)
     }
 
-    /// The URL at a node, if Squid asks for a package or for metadata.
+    /// Returns the equivalent URL on a node if the request is for a package or metadata, and otherwise `None`.
     pub fn rewritten(&self, line: &Line<'_>) -> Option<String> {
         let reads = line.method.is_none_or(|method| method == "GET" || method == "HEAD");
-        // A Squid that decrypts TLS has a connection with the server already, and cannot ask anybody else.
+        // Leave HTTPS alone. When Squid decrypts TLS, it is already connected to the server and cannot use another one.
         let url = Url::parse(line.url).ok().filter(|url| reads && !url.is_https())?;
-        // Requests that come from a node or already go to one would be a proxy loop.
+        // Rewriting a request that comes from a node or is already addressed to one would create a proxy loop.
         if self.0.iter().any(|node| node.asks(line)) || self.are_at(&url) || !classify(&url).class.is_ours() {
             return None;
         }
@@ -48,8 +48,8 @@ impl Nodes {
     }
 }
 
-/// Clients that were sent to a node and have asked Squid for it: that is their proxy for everything, and would have each request twice. It fetches from
-/// the nodes for them.
+/// Tracks clients that followed a redirect to a node through Squid again. They use Squid as their proxy for everything,
+/// so redirects would double their requests. Squid fetches from the nodes on their behalf instead.
 pub struct Returned(Cache<IpAddr, ()>);
 
 impl Default for Returned {
@@ -59,7 +59,8 @@ impl Default for Returned {
 }
 
 impl Returned {
-    /// Is this request from one of them? It may be the one that shows it.
+    /// Returns whether the client reaches nodes through Squid. If this request is addressed to a node, the client is
+    /// recorded first.
     pub fn includes(&self, line: &Line<'_>, nodes: &Nodes) -> bool {
         let Some(client) = line.client else { return false };
         if Url::parse(line.url).is_ok_and(|url| nodes.are_at(&url)) {
@@ -76,7 +77,8 @@ impl Node {
     }
 }
 
-/// Rendezvous hashing, the highest wins: when a node comes or goes, the URLs of the others stay with them.
+/// Returns the node's rendezvous hash for `url`. The highest value wins, so adding or removing a node does not move
+/// URLs between the other nodes.
 fn weight(node: &Node, url: &Url) -> [u8; 32] {
     let parts = [node.id.as_bytes(), b"\n", url.as_str().as_bytes()];
     *blake3::hash(&parts.concat()).as_bytes()
@@ -84,7 +86,7 @@ fn weight(node: &Node, url: &Url) -> [u8; 32] {
 
 fn mirror_path(node: &str, url: &Url) -> String {
     let (authority, path) = (url.authority(), url.path_and_query());
-    // A node recognises a host by a dot or a colon.
+    // A node treats the first path segment as a host only if it contains a dot or a colon.
     let port = if authority.contains(['.', ':']) { "" } else { ":80" };
     format!("http://{node}/{authority}{port}{path}")
 }

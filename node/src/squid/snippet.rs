@@ -1,4 +1,4 @@
-//! The lines for the configuration of a Squid that uses the nodes of a site. Pure.
+//! Generates the `squid.conf` snippet that makes Squid use the nodes of a site. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -10,13 +10,13 @@ use crate::content::Url;
 use crate::family::Family;
 use crate::telemetry::Status;
 
-/// The forms of paths that package managers ask for, as extended regular expressions (POSIX) over the path and query without their
-/// escapes: what `classify` takes for ours, and next to nothing else.
+/// Returns POSIX extended regular expressions for the URLs that package managers request. They apply to the
+/// percent-decoded path and query, and match what `classify` treats as repository content and almost nothing else.
 pub fn forms() -> impl Iterator<Item = &'static str> {
     Family::ALL.iter().flat_map(|family| family.patterns()).copied()
 }
 
-/// How Squid uses the nodes.
+/// The role that the nodes have in Squid's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
     /// Parents: the same URL always goes to the same node.
@@ -29,7 +29,7 @@ pub enum Kind {
     Front,
 }
 
-/// The requests that go to the nodes.
+/// How Squid selects the requests that it sends to the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Match {
     /// URLs that have the form of a package or of metadata.
@@ -40,44 +40,45 @@ pub enum Match {
     Both,
 }
 
-/// The setup that the lines are made for.
+/// The options for generating a Squid configuration snippet.
 #[derive(Debug, Clone, Copy)]
 pub struct Wish {
     pub kind: Kind,
     pub by: Match,
-    /// The nodes' port for ICP.
+    /// The port on which the nodes listen for ICP.
     pub icp_port: u16,
-    /// From where Squid asks.
+    /// The port from which Squid sends its ICP queries.
     pub squid_icp_port: u16,
-    /// The address at which nodes in front of Squid ask it, and how they name the client.
+    /// The Squid port that nodes in front of Squid connect to. `client_address` sets how they pass on the client's
+    /// address.
     pub front_port: u16,
     pub client_address: ClientAddress,
 }
 
-/// The snippet with what stands in it.
+/// A generated snippet, with the nodes and hosts that it refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Snippet {
     pub nodes: Vec<Peer>,
-    /// Of repositories in use.
+    /// The hosts of the repositories in use.
     pub hosts: Vec<String>,
     pub text: String,
 }
 
-/// A node as a `cache_peer`.
+/// A node as it appears in a `cache_peer` line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Peer {
-    /// Enters Squid's hash: the same for as long as the node exists.
+    /// The peer's name in Squid. It stays the same for the node's lifetime, because Squid includes it in the CARP hash.
     pub peer_name: String,
     pub name: String,
     pub address: SocketAddr,
 }
 
-/// The snippet for a site as one of its nodes sees it.
+/// Generates the snippet from the site status that one of its nodes reports.
 ///
 /// # Errors
-/// Says what is missing.
+/// Fails with an explanation if no node is available, or if matching by host is requested and no host is known.
 pub fn snippet(status: &Status, wish: Wish) -> Result<Snippet, String> {
-    // A node whose connection is lost for a moment stays in the list. Squid itself notices when one is down.
+    // Keep nodes that are temporarily unreachable in the list. Squid detects by itself when a peer is down.
     let serving = status.site.nodes.iter().filter(|node| node.state != "draining");
     let mut nodes: Vec<Peer> = serving.filter_map(peer).collect();
     nodes.sort_by(|a, b| a.peer_name.cmp(&b.peer_name));
@@ -100,7 +101,7 @@ fn peer(member: &crate::telemetry::status::Member) -> Option<Peer> {
     Some(Peer { peer_name: format!("imirror-{}", member.id), name: member.name.clone(), address })
 }
 
-/// Names of hosts, in order.
+/// Returns the sorted host names of all known repositories.
 fn hosts(status: &Status) -> Vec<String> {
     let of_repo = |repo: &crate::telemetry::status::Repo| {
         let roots = repo.roots.iter().map(|root| root.url.clone());
@@ -112,7 +113,8 @@ fn hosts(status: &Status) -> Vec<String> {
     hosts.into_iter().collect()
 }
 
-/// The nodes' port at Squid, and the right to name their clients.
+/// Generates the snippet for nodes in front of Squid: a dedicated port, and permission for the nodes to report client
+/// addresses.
 fn in_front(nodes: &[Peer], wish: Wish) -> String {
     let (option, told, rule) = match wish.client_address {
         ClientAddress::ProxyProtocol => (" require-proxy-header", "the PROXY protocol", "proxy_protocol_access"),
@@ -243,7 +245,7 @@ mod tests {
     fn the_forms_are_those_that_classify_knows() {
         let forms: Vec<_> = forms().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
         for (url, class) in real_urls() {
-            // As Squid looks at it.
+            // Squid matches its patterns against the percent-decoded path.
             let path = unescaped(url.path_and_query());
             let found = forms.iter().any(|form| form.is_match(&path));
             if class.is_ours() {
@@ -252,7 +254,7 @@ mod tests {
         }
     }
 
-    /// Squid sends a little more than a node keeps, which then passes it on. These are all of the known ones.
+    /// The patterns match a few URLs that a node does not cache and only forwards. This test lists all known cases.
     #[test]
     fn what_is_not_ours_hardly_ever_has_such_a_form() {
         let forms: Vec<_> = forms().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
@@ -298,7 +300,7 @@ mod tests {
         status
     }
 
-    /// The examples in `deploy/` are what is printed.
+    /// The example files in `deploy/` must match the generated output.
     #[test]
     fn nodes_as_parents_and_as_siblings() {
         let mut status = site();

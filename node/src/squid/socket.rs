@@ -1,4 +1,5 @@
-//! A UDP socket that answers from the address at which it was asked: a Squid takes no answer from another one.
+//! A UDP socket that responds from the local address on which the query arrived. Squid ignores responses from any other
+//! address.
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
@@ -8,16 +9,16 @@ use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// All that the kernel hands over at once.
+/// The size of the receive buffer in bytes, which is the most that the kernel delivers in one call.
 pub(super) const BUFFER_BYTES: usize = 1 << 16;
 
-/// See the module head.
+/// A UDP socket that sends each response from the address that the query was sent to.
 pub(super) struct AnsweringSocket {
     socket: UdpSocket,
     state: UdpSocketState,
 }
 
-/// The asker, and the address of this machine that was asked.
+/// The sender of a query, and the local address that the query was sent to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Asker {
     pub(super) address: SocketAddr,
@@ -27,12 +28,13 @@ pub(super) struct Asker {
 impl AnsweringSocket {
     pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
-        // It is made for QUIC, which never has packets cut up. The answer for a long URL has to be.
+        // `UdpSocketState` disables IP fragmentation for QUIC. Enable it again, because responses with long URLs need
+        // it.
         let _ = sockopt::set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::WANT);
         Ok(Self { socket, state })
     }
 
-    /// Datagrams of one sender, each as long as the first but for the last.
+    /// Receives a batch of datagrams from one sender. All except the last have the same length.
     pub(super) async fn receive<'b>(
         &self,
         buffer: &'b mut [u8],
@@ -47,7 +49,7 @@ impl AnsweringSocket {
         Ok((asker, received.chunks(stride.max(1)).chain(empty)))
     }
 
-    /// An answer for which there is no room is lost, as any datagram may be.
+    /// Sends a response. If the send buffer is full, the response is dropped, which is acceptable for UDP.
     pub(super) fn answer(&self, asker: Asker, contents: &[u8]) {
         let transmit =
             Transmit { destination: asker.address, ecn: None, contents, segment_size: None, src_ip: asker.asked };

@@ -1,7 +1,8 @@
-//! The store ID of a package, so that a Squid keeps one copy whichever mirror it asked: the digest in the repository's metadata, or the path below a
-//! configured repository. The name of the file alone is not enough: two repositories may have different files under it.
+//! Computes Squid store IDs, so that Squid caches one copy of a package regardless of the mirror. The ID is based on
+//! the digest in the repository's metadata or on the path within a configured repository. A file name alone is not
+//! enough, because two repositories can have different files with the same name.
 //!
-//! Only files that never change get one. Metadata comes from the mirror that a client asks.
+//! Only immutable files get a store ID. Mutable metadata always comes from the mirror that the client requested.
 
 use http::{HeaderMap, Method};
 
@@ -11,10 +12,12 @@ use crate::os::tasks;
 use crate::proxy::{Asked, Proxy};
 use crate::repository::{Configured, Generations, Named};
 
-/// A host that cannot exist (RFC 2606 section 2), so that no store ID is the URL of something else.
+/// The prefix of digest-based store IDs. The host cannot exist (RFC 2606 section 2), so these IDs never collide with
+/// real URLs.
 const NOWHERE: &str = "http://store-id.imirror.invalid";
 
-/// Reads metadata of which a Squid's client is about to get a copy, as if it had asked this node: it says which packages are the same.
+/// Fetches, in the background, the metadata that a Squid client is requesting. The node needs it to determine which
+/// packages are identical.
 pub fn read_metadata(proxy: &Proxy, repos: &Configured, url: &Url) {
     if !matches!(classify(url).class, Class::MutableMetadata | Class::ImmutableMetadata) {
         return;
@@ -23,11 +26,11 @@ pub fn read_metadata(proxy: &Proxy, repos: &Configured, url: &Url) {
     let (method, fields) = (Method::GET, HeaderMap::new());
     let asked = Asked { method, url: url.clone(), key, sources, fields, line: None, client: None };
     let proxy = proxy.clone();
-    // The download goes on without a reader.
+    // Dropping the response does not cancel the download.
     tasks::spawn("metadata for Squid", async move { drop(proxy.answer(asked, None).await) });
 }
 
-/// The store ID, if it is not the URL itself.
+/// Returns the store ID for `url`, or `None` if Squid should use the URL itself.
 pub fn name_of(repos: &Configured, generations: &Generations, url: &Url) -> Option<String> {
     let key = repos.resolve(url).key;
     let classified = classify(&key);

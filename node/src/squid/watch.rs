@@ -1,55 +1,58 @@
-//! When the file of a Squid is written anew: a Squid that reads its configuration again pauses for all its users. Pure.
+//! Decides when to rewrite Squid's configuration snippet. Rewrites are rate-limited, because Squid pauses for all users
+//! while it reloads. This module does no I/O.
 
 use std::time::Duration;
 
 use crate::os::clock::Timestamp;
 
-/// The next step.
+/// The action that the caller should take next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Act {
     Nothing,
-    /// This into the file; then Squid has to read it.
+    /// Write this text to the file, and then reconfigure Squid.
     Write(String),
-    /// Squid has not read what is in the file.
+    /// Reconfigure Squid, because it has not loaded the current file yet.
     Reconfigure,
 }
 
-/// See the module head.
+/// A state machine that keeps Squid's configuration snippet up to date with as few reloads as possible.
 #[derive(Debug)]
 pub struct Watch {
-    /// At most once in this time; and so long the file has to be wrong: a machine that restarts costs nothing.
+    /// The minimum time between reloads. The file must also have been outdated for this long, so that a node's restart
+    /// causes no reload.
     every: Duration,
     written: Option<String>,
-    /// The file has unread lines.
+    /// Whether the file has changed since Squid last loaded it.
     unread: bool,
     tried_at: Option<Timestamp>,
     wrong_since: Option<Timestamp>,
 }
 
 impl Watch {
-    /// `written` is what the file has now, if there is one.
+    /// Creates the state machine. `written` is the file's current content, or `None` if the file does not exist.
     pub fn new(every: Duration, written: Option<String>) -> Self {
         Self { every, written, unread: false, tried_at: None, wrong_since: None }
     }
 
-    /// The node has been asked what the file should have; `None`: it does not answer, and the last file stays.
+    /// Returns the next action, given the snippet that the node currently generates. `wanted` is `None` if the node did
+    /// not respond, in which case the existing file is kept.
     pub fn looked(&mut self, now: Timestamp, wanted: Option<String>) -> Act {
         let Some(wanted) = wanted.filter(|wanted| self.written.as_ref() != Some(wanted)) else {
             self.wrong_since = None;
             return self.again(now);
         };
         let since = *self.wrong_since.get_or_insert(now);
-        // Without a file Squid does not even start.
+        // Write the first version immediately, because Squid cannot start without the file.
         let is_due = self.written.is_none() || now.since(since) >= self.every && self.may_try(now);
         if is_due { Act::Write(wanted) } else { self.again(now) }
     }
 
-    /// It was written.
+    /// Records that `text` has been written to the file.
     pub fn wrote(&mut self, text: String) {
         (self.written, self.unread, self.wrong_since) = (Some(text), true, None);
     }
 
-    /// Squid was asked to reconfigure itself; `read` says whether it has.
+    /// Records an attempt to reconfigure Squid. `read` is true if Squid loaded the file.
     pub fn reconfigured(&mut self, now: Timestamp, read: bool) {
         (self.unread, self.tried_at) = (!read, Some(now));
     }
@@ -67,7 +70,7 @@ impl Watch {
 mod tests {
     use super::*;
 
-    /// Looks once a second; returns the seconds at which something was done, with what.
+    /// Calls `looked` once per simulated second and returns each resulting action with its time in seconds.
     fn run(watch: &mut Watch, from: u64, looks: &[Option<&str>], squid_reads: bool) -> Vec<(u64, String)> {
         let mut done = Vec::new();
         for (second, wanted) in (from..).zip(looks) {
