@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hex_round_trip_and_refusals() {
+    fn valid_hex_round_trips_and_invalid_hex_is_rejected() {
         let hex = "d41d8cd98f00b204e9800998ecf8427e";
         let digest = Digest::from_hex(Algorithm::Md5, hex).unwrap();
         assert_eq!(digest.hex(), hex);

@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_hashes_are_read_as_they_are_written() {
+    fn key_hash_round_trips_through_hex() {
         let hash = KeyHash::of(b"x");
         assert_eq!(KeyHash::from_hex(&format!("{hash:?}")), Some(hash));
         assert_eq!(KeyHash::from_hex("+0000000000000000000000000000001"), None);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn canonical_forms() {
+    fn urls_are_normalised_without_changing_the_path() {
         for (text, canonical) in [
             ("HTTP://Example.ORG", "http://example.org/"),
             ("http://example.org:80/a", "http://example.org/a"),
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_told_what_is_wrong_with_a_url() {
+    fn invalid_url_maps_to_status_400_or_414() {
         for (why, status) in [(BadUrl::TooLong, 414), (BadUrl::Path, 400), (BadUrl::Host, 400)] {
             assert_eq!(Fault::from(why).http_status().as_u16(), status, "{why}");
         }
