@@ -188,14 +188,14 @@ mod tests {
     use crate::repository::Promise;
 
     #[test]
-    fn pages_that_show_folders() {
+    fn directory_listing_yields_subdirectory_names() {
         let page = "<a href=\"../\">..</a> <a href='43/'>43/</a> <A HREF=\"x\"><a class=b href=\"/pub/fedora/44/\" id=c>\n<a href=?C=N;O=D>\
                     <a href=42/>42</a> <a href=\"README\"> <a href=\"";
         assert_eq!(folders_in(page), ["43", "44", "42"]);
     }
 
     #[test]
-    fn releases_where_no_page_shows_them() {
+    fn releases_are_guessed_from_the_date_without_a_listing() {
         let rpm = Family::Rpm.metadata().unwrap();
         let at = |seconds: u64| rpm.likely_releases("linux/releases/", Timestamp(seconds * 1000));
         assert_eq!(at(1_798_000_000), ["45", "44", "43", "42", "41"]);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn one_list_of_each_component_for_this_processor() {
+    fn smallest_index_per_component_is_chosen_for_the_architecture() {
         let chosen = |root: &str, lists: &[(&str, u64)]| {
             let root = Url::parse(&format!("http://example.org/{root}")).unwrap();
             let listed = |(path, size): &(&str, u64)| Listed {

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn new_versions_of_what_is_popular() {
+    fn new_versions_of_popular_packages_are_planned_by_demand() {
         let old = debs("vlc 1 amd64 10\nmc 1 amd64 5\nrare 1 amd64 5\nvlc 1 arm64 9");
         let new = debs("vlc 2 amd64 11\nvlc 10 amd64 12\nmc 2 amd64 6\nrare 2 amd64 5\nvlc 1 arm64 9\nnew 1 amd64 1");
         let root = "http://a.example.org/d/dists/s/InRelease";
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_with_what_it_needs_for_each_release() {
+    fn listed_packages_are_planned_with_dependencies_for_each_release() {
         let main = debs("vlc 1 amd64 10 libc, libx | liby, gone\nlibc 1 amd64 10\nvlc 1 all 1");
         let updates = debs("libc 2 amd64 10\nlibx 1 all 10");
         let next = debs("vlc 5 amd64 10 libc\nlibc 5 amd64 10\ngstreamer-a 1 amd64 10\ngstreamer-b 1 amd64 10");
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn images_by_the_names_of_their_files() {
+    fn images_are_planned_when_their_file_names_are_listed() {
         let digest = Digest::new(Algorithm::Sha256, &[1; 32]).unwrap();
         let image = |path: &str| Listed {
             url: Url::parse(&format!("http://a.example.org/os/images/{path}")).unwrap(),
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_there_is_room_for() {
+    fn files_beyond_the_size_limit_are_left_out() {
         let main = debs("a 1 amd64 600\nb 1 amd64 500\nc 1 amd64 300\nd+e~f:g#h 1 amd64 1");
         let outlooks = [outlook("http://a.example.org/dists/s/InRelease", &[&main], &[])];
         let planned = plan_at(&outlooks, &[], &["a", "b", "c", "a", "d*"], 100);

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_open_and_close() {
+    fn wait_is_zero_inside_the_window_and_lasts_until_its_start_otherwise() {
         let hour = |hour: u64| hour * 3600;
         let until = |window, at| until_open(window, at).as_secs();
         assert_eq!(until(None, hour(3)), 0);
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn all_look_at_about_the_same_times() {
+    fn staggered_nodes_check_within_the_same_minute() {
         let hour = Duration::from_secs(3600);
         let at = |now: u64, stagger| now + u64::try_from(until_look(hour, now, stagger).as_millis()).unwrap();
         for now in [5 * 3_600_000, 5 * 3_600_000 + 1, 6 * 3_600_000 - 1] {
