@@ -156,7 +156,7 @@ mod tests {
 
     /// Squid's queries include a requester address and option flags, both of which the node ignores.
     #[test]
-    fn a_question_of_squid() {
+    fn query_from_squid_is_parsed_and_its_response_encoded() {
         let mut bytes = b"\x01\x02\x00\x2c\x00\x00\x00\x07\x40\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00".to_vec();
         bytes.extend(b"\xc0\x00\x02\x01http://example.org/\0");
         assert_eq!(parse(&bytes), Ok(Query { number: 7, url: "http://example.org/" }));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_question_is_refused() {
+    fn datagram_that_is_not_a_valid_query_is_rejected() {
         assert_eq!(parse(&query()), Ok(Query { number: 0x0102_0304, url: URL }));
         let changed = |at: usize, byte: u8| {
             let mut bytes = query();
@@ -198,7 +198,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_answer_is_no_question_and_shorter(number: u32, url in "[ -~]{0,80}") {
+        fn response_is_shorter_than_query_and_never_parses_as_one(number: u32, url in "[ -~]{0,80}") {
             let asked = question(&Query { number, url: &url });
             let query = parse(&asked).unwrap();
             prop_assert_eq!((query.number, query.url), (number, &*url));
@@ -218,7 +218,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_question_is_another_or_none(at in 0usize..49, byte: u8) {
+        fn corrupt_query_is_rejected_or_keeps_its_url_length(at in 0usize..49, byte: u8) {
             let mut bytes = query();
             bytes[at] = byte;
             if let Ok(query) = parse(&bytes) {

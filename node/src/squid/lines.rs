@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_squid() {
+    fn request_lines_are_parsed_with_and_without_optional_fields() {
         let client: IpAddr = "192.0.2.7".parse().unwrap();
         for (line, channel, url, address, method) in [
             (
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_keep_their_escapes() {
+    fn responses_are_quoted_and_keep_percent_escapes() {
         assert_eq!(answer(None, Reply::Unchanged), "ERR\n");
         assert_eq!(
             answer(Some("3"), Reply::Rewrite("http://a/%2b\"\\\n")),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_too_long_costs_only_itself() {
+    fn overlong_line_is_truncated_without_affecting_others() {
         let long = vec![b'x'; LEN_MAX + 1];
         let lines = cut(&[b"1 a\r\n2 ", &long, &long, b"\n3 c\n4"]);
         assert_eq!(lines.len(), 3);
@@ -219,7 +219,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_does_not_matter_how_lines_are_cut(text in "[a\n\r ]{0,60}", at in 0usize..60) {
+        fn lines_are_independent_of_chunk_boundaries(text in "[a\n\r ]{0,60}", at in 0usize..60) {
             let bytes = text.as_bytes();
             let at = at.min(bytes.len());
             prop_assert_eq!(cut(&[bytes]), cut(&[&bytes[..at], &bytes[at..]]));
@@ -232,7 +232,7 @@ mod tests {
 
         /// Decodes the value as Squid does, where a backslash escapes the next character.
         #[test]
-        fn a_value_is_read_as_it_was_meant(value in "[!-~]{0,40}") {
+        fn quoted_value_round_trips_through_squid_unescaping(value in "[!-~]{0,40}") {
             let line = answer(Some("5"), Reply::StoreId(&value));
             let text = line.strip_prefix("5 OK store-id=\"").unwrap().strip_suffix("\"\n").unwrap();
             let (mut read, mut letters) = (String::new(), text.chars());

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn packages_go_to_a_node_and_nothing_else_does() {
+    fn only_repository_requests_are_rewritten_to_a_node() {
         let node = nodes(&["192.0.2.1:3142"]);
         for (line, expected) in [
             ("http://example.org/a%2bb.rpm?x 192.0.2.7/- - GET", Some("/example.org/a%2bb.rpm?x")),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_comes_back_is_remembered() {
+    fn client_that_reaches_a_node_through_squid_is_remembered() {
         let (node, returned) = (nodes(&["192.0.2.1:3142"]), Returned::default());
         for (line, expected) in [
             ("http://example.org/a.rpm 192.0.2.7/- - GET", false),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_understands_what_was_made_for_it() {
+    fn rewritten_url_parses_back_to_the_original() {
         let node = nodes(&["192.0.2.1:3142"]);
         for text in ["http://example.org/a.rpm?b", "http://mirror/x.apk", "http://[2001:db8::1]:81/a.rpm"] {
             let made = rewritten(&node, text).unwrap();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_goes_moves_only_what_was_its_own() {
+    fn removing_a_node_moves_only_its_own_urls() {
         let (three, two) = (nodes(&["a:1", "b:1", "c:1"]), nodes(&["a:1", "b:1"]));
         let mut used = BTreeSet::new();
         for i in 0..200 {

@@ -242,7 +242,7 @@ mod tests {
     };
 
     #[test]
-    fn the_forms_are_those_that_classify_knows() {
+    fn patterns_match_all_repository_urls() {
         let forms: Vec<_> = forms().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
         for (url, class) in real_urls() {
             // Squid matches its patterns against the percent-decoded path.
@@ -256,7 +256,7 @@ mod tests {
 
     /// The patterns match a few URLs that a node does not cache and only forwards. This test lists all known cases.
     #[test]
-    fn what_is_not_ours_hardly_ever_has_such_a_form() {
+    fn patterns_match_only_known_exceptions_among_other_urls() {
         let forms: Vec<_> = forms().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
         let others = real_urls().into_iter().filter(|(_, class)| !class.is_ours());
         let wrong = others.map(|(url, _)| unescaped(url.path_and_query()));
@@ -302,7 +302,7 @@ mod tests {
 
     /// The example files in `deploy/` must match the generated output.
     #[test]
-    fn nodes_as_parents_and_as_siblings() {
+    fn generated_snippets_match_the_example_files() {
         let mut status = site();
         status.site.nodes.truncate(2);
         for (node, (id, address)) in status
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn who_serves_is_named_and_nobody_else() {
+    fn draining_and_addressless_nodes_are_omitted() {
         let wish = Wish { kind: Kind::Parent, by: Match::Both, ..WISH };
         let Snippet { nodes, text, .. } = snippet(&site(), wish).unwrap();
         assert_eq!(
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_does_not_depend_on_who_is_asked() {
+    fn snippet_is_independent_of_node_order_and_load() {
         let mut status = site();
         let text = snippet(&status, WISH).unwrap().text;
         status.site.nodes.reverse();
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_said() {
+    fn missing_hosts_or_nodes_produce_an_explanation() {
         let mut status = site();
         status.repos.clear();
         assert!(snippet(&status, Wish { by: Match::Hosts, ..WISH }).unwrap_err().contains("--match forms"));

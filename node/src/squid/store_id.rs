@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn mirrors_of_a_configured_repository_have_one_name() {
+    fn mirrors_of_a_configured_repository_share_store_ids() {
         let (one, two) = ("http://one.example.org/pub/lab/p/a-1.rpm", "http://two.example.org/lab/p/a-1.rpm");
         assert_eq!((named(one), named(two)), (None, Some(one.to_owned())));
         assert_eq!(
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_its_digest_is_named_by_it() {
+    fn url_with_strong_digest_gets_digest_store_id() {
         for url in [
             format!("http://a.example.org/x/repodata/{SHA256}-primary.xml.zst"),
             format!("http://b.example.org/dists/stable/main/binary-amd64/by-hash/SHA256/{SHA256}"),

@@ -93,14 +93,14 @@ mod tests {
     }
 
     #[test]
-    fn the_first_file_comes_at_once_and_the_same_is_not_written_again() {
+    fn first_snippet_is_written_immediately_and_only_once() {
         let mut new = watch(None);
         assert_eq!(run(&mut new, 0, &[None, Some("a"), Some("a"), None], true), [(1, "a".into())]);
         assert_eq!(run(&mut watch(Some("a")), 0, &[Some("a"); 100], true), []);
     }
 
     #[test]
-    fn a_change_that_does_not_last_is_none() {
+    fn brief_change_does_not_rewrite_the_file() {
         let restarting: Vec<_> = (0..600).map(|i| Some(if i % 60 == 0 { "a" } else { "b" })).collect();
         assert_eq!(run(&mut watch(Some("a")), 0, &restarting, true), []);
         let silent = [&[Some("b"); 50][..], &[None], &[Some("b"); 50]].concat();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn squid_is_told_once_in_a_while_however_much_changes() {
+    fn frequent_changes_reload_squid_at_most_once_per_interval() {
         let texts: Vec<String> = (0..600).map(|i| format!("{}", i / 20)).collect();
         let looks: Vec<_> = texts.iter().map(|text| Some(&**text)).collect();
         let done = run(&mut watch(Some("")), 0, &looks, true);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_squid_that_does_not_read_is_told_again_also_while_the_node_is_down() {
+    fn failed_reload_is_retried_even_while_the_node_is_down() {
         let mut watch = watch(None);
         assert_eq!(run(&mut watch, 0, &[Some("a"); 3], false), [(0, "a".into())]);
         assert_eq!(run(&mut watch, 3, &[None; 60], false), [(60, "again".into())]);
