@@ -33,7 +33,8 @@ impl Cluster {
 
     pub(super) fn loaded(&mut self, load: u8, room: u8, bytes: u64) {
         let moved = |before: u8, now: u8| before.abs_diff(now) >= LOAD_STEP;
-        // An idle node is a little busy now and then, with nothing but such news: that is none. Whether there is any room at all is.
+        // Small load changes are ignored, because gossip itself causes them on an idle node. Becoming full, or no
+        // longer full, is always published.
         let filled = (self.head.room == 0) != (room == 0);
         // The cache size is only displayed to users, so it can lag a little.
         let grown = self.head.bytes.abs_diff(bytes) > self.head.bytes / BYTES_STEP;
