@@ -1,4 +1,5 @@
-//! The head of an object in the words that nodes use among themselves. Numbers of classes and algorithms are for ever.
+//! Converts an object's metadata to and from the form in which nodes exchange it. The numeric codes of classes and
+//! algorithms are their positions in `CLASSES` and `ALGORITHMS`, and must never change.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use imirror_protocol::transfer::{self, Description, FIELDS_MAX, Field};
@@ -20,7 +21,7 @@ const ALGORITHMS: [Algorithm; 7] = [
     Algorithm::OstreeFile,
 ];
 
-/// A node's description of an object for others.
+/// An object's metadata, decoded from a peer's description.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
     pub url: Url,
@@ -29,7 +30,7 @@ pub struct Described {
     pub digest: Option<Digest>,
 }
 
-/// `None` when the head has more or longer fields than can be told.
+/// Encodes an object's metadata for a peer. Returns `None` if the headers are too many or too long for the protocol.
 pub fn describe(url: &Url, head: &Head, class: Class, digest: Option<&Digest>) -> Option<Description> {
     let fields: Option<Vec<_>> =
         head.fields.iter().map(|(name, value)| Field::new(name.as_str().as_bytes(), value.as_bytes())).collect();
@@ -47,8 +48,8 @@ pub fn describe(url: &Url, head: &Head, class: Class, digest: Option<&Digest>) -
     })
 }
 
-/// Reads a peer's description of the object that `key` names; `None` when that makes no sense. A class or a digest of a later version
-/// is left out.
+/// Decodes a peer's description of the object for `key`. Returns `None` if the description is invalid or belongs to
+/// another key. An unknown class becomes `Class::Other`, and a digest with an unknown algorithm is dropped.
 pub fn understand(key: &KeyHash, description: &Description) -> Option<Described> {
     let url = Url::parse(std::str::from_utf8(&description.name).ok()?).ok()?;
     let mut fields = HeaderMap::with_capacity(description.fields.len());
@@ -69,7 +70,7 @@ pub fn understand(key: &KeyHash, description: &Description) -> Option<Described>
 }
 
 fn number<T: PartialEq>(all: &[T], one: T) -> u8 {
-    // Every one is in its list, which the test holds to.
+    // The fallback is never used, because the lists contain every class and algorithm.
     all.iter().position(|each| *each == one).and_then(|index| u8::try_from(index).ok()).unwrap_or(u8::MAX)
 }
 

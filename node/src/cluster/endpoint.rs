@@ -1,4 +1,4 @@
-//! The QUIC endpoint of this node: one UDP socket for connections in both directions.
+//! This node's QUIC endpoint, which uses one UDP socket for incoming and outgoing connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,32 +15,36 @@ use super::identity::Identity;
 use super::noise::{Ids, Noise, Quiet};
 use crate::os::net;
 
-/// Streams that a peer may have open for requests: its transfers from this node. Each costs memory also while it is closed.
+/// The maximum number of concurrent request streams per peer. Each permitted stream costs memory even while it is
+/// unused.
 const REQUEST_STREAMS: u32 = 32;
 
-/// The control stream, and some that later versions may want.
+/// The maximum number of unidirectional streams per peer: the control stream, and spares for later versions.
 const OTHER_STREAMS: u32 = 16;
 
-/// Bytes that a peer may send on one stream and this node has not read yet. A LAN of 10 Gbit/s has 1.2 MB under way in a millisecond.
+/// The receive window of one stream, in bytes. A 10 Gbit/s LAN carries 1.2 MB per millisecond.
 const STREAM_WINDOW: u32 = 4 << 20;
 
-/// The same for all streams of one peer.
+/// The send and receive window for all streams of one peer together, in bytes.
 const PEER_WINDOW: u32 = 16 << 20;
 
-/// Of the socket, in each direction: with the kernel's default a hundred nodes that meet at once lose half of their packets.
+/// The size of the socket's send and receive buffers. With the kernel's default, 100 nodes that connect at the same
+/// time lose half of their packets.
 const SOCKET_BUFFER: usize = 4 << 20;
 
-/// The greatest packet, in bytes of UDP payload, that is tried for; a network that takes only 1,500 gets what it takes. Ten go to the
-/// kernel at once, which sends 65,507 bytes at most.
+/// The largest UDP payload that path MTU discovery tries, in bytes. Networks with a 1,500-byte MTU use smaller packets.
+/// Ten packets are passed to the kernel in one call, which can send at most 65,507 bytes.
 const PACKET_MAX: u16 = 6_500;
 
-/// Handshakes of others under way at the same time.
+/// The maximum number of pending incoming handshakes.
 const INCOMING_MAX: usize = 256;
 
-/// Opens the endpoint at this address, of which `[::]` means IPv4 as well. What comes there and is of no node is counted in `noise`.
+/// Opens the endpoint at `address`, where `[::]` includes IPv4. Packets that do not come from a node are counted in
+/// `noise`.
 ///
 /// # Errors
-/// The port is taken, or the kernel has no UDP.
+///
+/// Fails if the port is in use or UDP is not available.
 pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<Noise>) -> anyhow::Result<Endpoint> {
     let (socket, buffer) = net::bind_udp(address, SOCKET_BUFFER).with_context(|| {
         format!(
@@ -62,7 +66,7 @@ pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<Noise>) -> any
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(PACKET_MAX)?;
     let ids = Ids::of(identity);
-    // A bit that may be either way would tell less of what is no packet of QUIC (RFC 9287).
+    // Keep the QUIC bit fixed (RFC 9287), because it helps to recognise packets that are not QUIC.
     config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
     let socket = Arc::new(Quiet { socket, ids, noise: noise.clone() });
@@ -82,15 +86,15 @@ fn transport() -> TransportConfig {
         .stream_receive_window(STREAM_WINDOW.into())
         .receive_window(PEER_WINDOW.into())
         .send_window(u64::from(PEER_WINDOW))
-        // The protocol finds out which nodes are alive; this is for memory, and for firewalls that forget.
+        // The membership protocol detects failed nodes. These timers only free memory and keep firewall state alive.
         .keep_alive_interval(Some(Duration::from_secs(5)))
         .max_idle_timeout(Some(VarInt::from_u32(15_000).into()))
-        // A packet to a node that is not up yet is sent again soon.
+        // A low initial RTT makes QUIC retransmit quickly to a node that is still starting.
         .initial_rtt(Duration::from_millis(50));
     transport
 }
 
-/// The address in the family that it really is of: on a socket for both IPv4 addresses look like IPv6.
+/// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to an IPv4 address.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(six) if six.ip().to_ipv4_mapped().is_some() => {

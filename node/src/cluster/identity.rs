@@ -1,7 +1,8 @@
-//! This node's identity, and the proof that another one belongs to its site.
+//! This node's identity, and mutual TLS authentication between the nodes of a site.
 //!
-//! Every node derives the same certificate authority from the site token and issues its own certificate; both sides of each
-//! connection demand one of that authority. So whoever has the token is a member, and nobody else gets past the handshake.
+//! Every node derives the same certificate authority from the site token and issues its own certificate. Both sides of
+//! a connection require a certificate from that authority. Anyone who has the token is therefore a member, and nobody
+//! else can complete the handshake.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -23,38 +24,40 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version::TLS13};
 
-/// The name in every node's certificate: a node is known by its key and not by a name.
+/// The name in every node's certificate. Nodes are identified by their public keys, not by name.
 pub const SERVER_NAME: &str = "node.imirror";
 
-/// The protocol's name in TLS (ALPN).
+/// The ALPN protocol name.
 const ALPN: &[u8] = b"imirror/1";
 
-/// The present for the handshake, whatever the clock says: a machine that starts in 1970 has to meet nodes whose certificates
-/// begin in 2020, as those of earlier versions do. Who has the site's token is a member at any time.
+/// The fixed time, since the Unix epoch, at which certificates are validated. Membership must not depend on the clock:
+/// a machine that boots in 1970 still has to accept the certificates of earlier versions, which are valid from 2020.
 const PRESENT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// A key takes some 80 bytes.
+/// The maximum number of bytes read from the key file. A key takes about 80 bytes.
 const KEY_FILE_MAX: u64 = 4096;
 
-/// DER before the 32 bytes of an Ed25519 private key in PKCS #8 version 1 (RFC 8410 section 7).
+/// The DER prefix before the 32 bytes of an Ed25519 private key in PKCS #8 version 1 (RFC 8410, section 7).
 const PKCS8_OF_SEED: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// See the module head.
+/// This node's ID, its site, and its TLS configurations.
 pub struct Identity {
     pub node: NodeId,
     pub site: SiteId,
-    /// For connections that this node makes.
+    /// The TLS configuration for outgoing connections.
     pub client: Arc<ClientConfig>,
-    /// For connections that others make to it.
+    /// The TLS configuration for incoming connections.
     pub server: Arc<ServerConfig>,
 }
 
 impl Identity {
-    /// The node whose key lies in `state_dir`, where one is made if there is none.
+    /// Loads the node's private key from `state_dir`, or generates and saves one if there is none.
     ///
     /// # Errors
-    /// A key that cannot be read or written, or is damaged: the node must not run under another one by accident.
+    ///
+    /// Fails if the key cannot be read or written, or is corrupt. A corrupt key is not replaced, so that the node never
+    /// changes its identity by accident.
     pub fn load(state_dir: &Path, token: &Token) -> anyhow::Result<Self> {
         let path = state_dir.join("node.key");
         let key = match read_private(&path) {
@@ -94,7 +97,7 @@ impl Identity {
             .with_root_certificates(roots.clone())
             .with_client_auth_cert(chain.clone(), secret())?;
         client.alpn_protocols = vec![ALPN.to_vec()];
-        // Tickets would be state to keep, and save nothing that could be measured.
+        // Session tickets would be extra state and bring no measurable benefit.
         client.resumption = rustls::client::Resumption::disabled();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build()?;
         let mut server = ServerConfig::builder_with_details(provider, Arc::new(Timeless))
@@ -109,7 +112,7 @@ impl Identity {
     }
 }
 
-/// See [`PRESENT`].
+/// A time provider that always returns [`PRESENT`].
 #[derive(Debug)]
 struct Timeless;
 
@@ -119,13 +122,13 @@ impl TimeProvider for Timeless {
     }
 }
 
-/// Returns the node of a certificate that has been verified already.
+/// Returns the node ID for a certificate. The caller must have verified the certificate.
 pub fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     Some(NodeId::of_public_key(&parsed.subject_public_key_info()))
 }
 
-/// The site's certificate authority, the same at every node.
+/// The site's certificate authority, which is identical on every node.
 struct Authority {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
@@ -150,13 +153,13 @@ fn leaf_params() -> anyhow::Result<CertificateParams> {
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     describe(&mut params, "imirror node");
-    // Nodes of earlier versions look at their clocks, which may begin in 1970.
+    // Earlier versions validate certificates against their system clock, which can start in 1970.
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
     Ok(params)
 }
 
-/// All that would else be a default of the library's, and might differ between two versions of it.
+/// Sets the name, serial number and validity explicitly, because the defaults can differ between versions of `rcgen`.
 fn describe(params: &mut CertificateParams, name: &str) {
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -165,10 +168,11 @@ fn describe(params: &mut CertificateParams, name: &str) {
     params.not_after = rcgen::date_time_ymd(2120, 1, 1);
 }
 
-/// The token of a new site.
+/// Generates the token for a new site.
 ///
 /// # Errors
-/// The system has no entropy.
+///
+/// Fails if the system cannot provide random numbers.
 pub fn new_token() -> anyhow::Result<Token> {
     let mut secret = [0; 20];
     let provider: CryptoProvider = rustls::crypto::ring::default_provider();
@@ -176,15 +180,16 @@ pub fn new_token() -> anyhow::Result<Token> {
     Ok(Token::from_entropy(secret))
 }
 
-/// Returns the file for a token that no configuration names.
+/// Returns the path of the token file that is used if the configuration specifies no token.
 pub fn token_file(state_dir: &Path) -> PathBuf {
     state_dir.join("token")
 }
 
-/// Keeps a token for the next start. With `replace` another site's may be there already.
+/// Saves the token in `state_dir`. An existing token is overwritten only if `replace` is set.
 ///
 /// # Errors
-/// There is a token already, or the file cannot be written.
+///
+/// Fails if a token exists and `replace` is not set, or if the file cannot be written.
 pub fn keep_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Result<()> {
     let path = token_file(state_dir);
     if !replace && path.exists() {
@@ -195,8 +200,8 @@ pub fn keep_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Res
         .with_context(|| format!("cannot keep the token in {}", path.display()))
 }
 
-/// Writes a file that only one user can ever read; it is there as a whole or not at all. It belongs to whom its folder belongs to: what
-/// root does is for the service.
+/// Atomically writes a file that only its owner can read. When run as root, gives the file to the owner of its
+/// directory, so that the service user can read it.
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = std::fs::remove_file(&new);
@@ -227,7 +232,8 @@ mod tests {
     use super::*;
 
     impl Identity {
-        /// Somebody who trusts the nodes of a site, and shows a certificate that `issuer` has signed, good until the end of 2019 or for ever.
+        /// Returns an identity that trusts `site` but presents a certificate signed by `issuer`. If `expired` is set,
+        /// the certificate was valid only during 2019.
         pub(in crate::cluster) fn that_shows(site: &Token, issuer: &Token, expired: bool) -> Self {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
             let mut params = leaf_params().unwrap();
@@ -248,7 +254,7 @@ mod tests {
         Identity::new(token, &KeyPair::generate_for(&PKCS_ED25519).unwrap()).unwrap()
     }
 
-    /// Shakes hands in memory; who each side says the other is.
+    /// Runs a TLS handshake in memory. Returns the peer IDs seen by the client and by the server.
     fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> Result<(NodeId, NodeId), rustls::Error> {
         let mut client = ClientConnection::new(client, SERVER_NAME.try_into().unwrap())?;
         let mut server = ServerConnection::new(server)?;
@@ -298,7 +304,7 @@ mod tests {
         let (ours, theirs) = (identity(&token(1)), identity(&token(2)));
         assert!(handshake(ours.client.clone(), theirs.server.clone()).is_err());
         assert!(handshake(theirs.client.clone(), ours.server.clone()).is_err());
-        // Somebody who takes whatever server there is, and has a certificate of another site or none.
+        // This client trusts the server, so only the server's check of the client certificate can fail.
         let anybody = |certificate: Option<&Identity>| {
             let mut roots = RootCertStore::empty();
             roots.add(Authority::of(&token(1)).unwrap().certificate).unwrap();
@@ -340,7 +346,8 @@ mod tests {
     fn a_clock_that_starts_in_1970_keeps_nobody_out() {
         let token = token(1);
         let key = || KeyPair::generate_for(&PKCS_ED25519).unwrap();
-        // A certificate of an earlier version is good whatever the clock says, and one that begins after today as well.
+        // Certificates are accepted regardless of the system clock, whether they start in 2020 (as in earlier versions)
+        // or in the future.
         for first_year in [2020, 2060] {
             let key = key();
             let mut params = leaf_params().unwrap();
@@ -352,7 +359,8 @@ mod tests {
             assert_eq!(handshake(own.client, other.server), Ok((other.node, own.node)));
             assert_eq!(handshake(other.client, own.server), Ok((own.node, other.node)));
         }
-        // An earlier version looks at its clock, and takes this one's certificate at its first second as in a thousand years.
+        // An earlier version uses its system clock, and must accept this version's certificate from 1970 until the far
+        // future.
         #[derive(Debug)]
         struct Clock(u64);
         impl TimeProvider for Clock {

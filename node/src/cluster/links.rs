@@ -1,8 +1,9 @@
-//! Connections with other nodes: how they come about, and what goes over them.
+//! Establishes QUIC connections with other nodes and carries their traffic.
 //!
-//! Each side opens one stream for control, whose first byte is `CONTROL`; frames follow. A peer is connected when its control
-//! stream has come: before that the handshake may still fail on its side. What may get lost goes as datagrams. For each request
-//! a stream in both directions is opened, whose first byte says of what kind it is.
+//! Each side opens one control stream, which starts with the byte `CONTROL` and then carries frames. A peer counts as
+//! connected only once its control stream has arrived, because until then the handshake can still fail on the peer's
+//! side. Messages that tolerate loss are sent as datagrams. Each request opens a bidirectional stream, whose first byte
+//! identifies the kind of request.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -22,32 +23,35 @@ use tokio::time::timeout;
 
 use super::identity::{SERVER_NAME, node_of};
 
-/// First byte of a control stream.
+/// The first byte of a control stream.
 const CONTROL: u8 = 1;
 
-/// First byte of a stream with a request for an object.
+/// The first byte of a stream that requests an object.
 const REQUEST: u8 = 2;
 
-/// First byte of a stream with a question about the peer itself.
+/// The first byte of a stream that requests a report about the peer.
 const REPORT: u8 = 3;
 
-/// From the first packet to the peer's control stream.
+/// Timeout for the handshake, from the first packet to the arrival of the peer's control stream.
 const HANDSHAKE: Duration = Duration::from_secs(5);
 
-/// For the first byte of a stream to come, and for a stream to be free for a request.
+/// Timeout for opening a request stream, and for the first byte of an incoming one.
 const FIRST_BYTE: Duration = Duration::from_secs(2);
 
-/// A connection that nobody uses ends after so long, and at most twice as long.
+/// An unused connection is closed after one to two times this interval.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// Frames for one peer that wait to be sent; a peer that lets so many wait is given up.
+/// The maximum number of frames queued for one peer. The connection is closed if the queue overflows.
 const FRAMES_WAITING: usize = 1024;
 
-/// Control goes before the content of objects.
+/// The priority of the control stream, which takes precedence over object transfers.
 const CONTROL_PRIORITY: i32 = 10;
 
-/// A connection with a peer, which has said who it is. When nobody holds it any more it ends some time after the last request on it:
-/// of two with one peer the spare one goes, and what is under way on it, or was just begun by the peer, goes on.
+/// A connection to an authenticated peer.
+///
+/// After the last handle is dropped, the connection stays open until shortly after its last request ends. A redundant
+/// connection can therefore be discarded without interrupting transfers, including those that the peer has just
+/// started.
 #[derive(Debug, Clone)]
 pub(super) struct Link {
     pub(super) id: ConnectionId,
@@ -56,10 +60,10 @@ pub(super) struct Link {
     in_use: InUse,
 }
 
-/// Held by all who use a connection.
+/// A reference count held by every user of a connection.
 type InUse = Arc<()>;
 
-/// A connection that has just come about.
+/// A connection that has just completed its handshake.
 pub(super) struct Newcomer {
     pub(super) peer: NodeId,
     connection: Connection,
@@ -70,37 +74,39 @@ pub(super) struct Newcomer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {
     Object,
-    /// Something that people are to see of this node.
+    /// A request for a report about this node, to be shown to a user.
     Report,
 }
 
 /// An event on a connection with a peer.
 pub(super) enum Event {
     Frame(Vec<u8>),
-    /// Its control stream cannot be read on.
+    /// The peer sent an invalid frame header, so its control stream is unusable.
     Garbled,
     Request(PeerStream),
 }
 
-/// Connects to whoever answers at `address`.
+/// Connects to the node at `address`.
 ///
 /// # Errors
-/// Nobody, or nobody of this site.
+///
+/// Fails if no node of this site responds.
 pub(super) async fn dial(endpoint: &Endpoint, address: SocketAddr) -> anyhow::Result<Newcomer> {
     let connecting = endpoint.connect(address, SERVER_NAME)?;
     timeout(HANDSHAKE, async { greet(connecting.await?).await }).await?
 }
 
-/// Lets somebody in who has connected.
+/// Completes the handshake of an incoming connection.
 ///
 /// # Errors
-/// It is nobody of this site, or says nothing.
+///
+/// Fails if the peer does not belong to this site or does not complete the handshake in time.
 pub(super) async fn welcome(incoming: quinn::Incoming) -> anyhow::Result<Newcomer> {
     timeout(HANDSHAKE, async { greet(incoming.accept()?.await?).await }).await?
 }
 
-/// Did a connection come to nothing because the certificates are of two sites? Whoever finds that out tells the other by an alert of TLS, which
-/// QUIC has among its codes (RFC 9001, 4.8).
+/// Returns whether a connection failed because the two certificates belong to different sites. The side that detects
+/// the mismatch sends a TLS alert, which QUIC maps to a range of error codes (RFC 9001, section 4.8).
 pub(super) fn is_of_another_site(error: &anyhow::Error) -> bool {
     const ALERTS: std::ops::Range<u64> = 0x100..0x200;
     let code = match error.chain().find_map(|cause| cause.downcast_ref::<ConnectionError>()) {
@@ -124,8 +130,8 @@ async fn greet(connection: Connection) -> anyhow::Result<Newcomer> {
 }
 
 impl Newcomer {
-    /// The link, and what keeps it going: to be polled until it ends, which is when the connection has. `tell` hears what the peer
-    /// does, in order.
+    /// Returns the link and the future that runs it. The caller must poll the future, which completes when the
+    /// connection has closed. `tell` receives the peer's events in order.
     pub(super) fn link(self, id: ConnectionId, tell: impl Fn(Event) + Sync) -> (Link, impl Future<Output = ()>) {
         let (frames, waiting) = mpsc::channel(FRAMES_WAITING);
         let in_use = InUse::default();
@@ -141,7 +147,7 @@ impl Newcomer {
                 _ = requests(&connection, &users, &tell) => {}
                 _ = connection.closed() => {}
             }
-            // A connection is of no use when one of its parts has ended, whichever it was.
+            // The connection is useless once any of these futures has ended.
             connection.close(VarInt::from_u32(0), b"");
         };
         (Link { id, connection: self.connection, frames, in_use }, work)
@@ -149,7 +155,8 @@ impl Newcomer {
 }
 
 impl Link {
-    /// Sends a frame, or drops it when the connection has ended. A peer that does not take its frames is given up.
+    /// Sends a frame, or drops it if the connection has closed. Closes the connection if the peer does not read its
+    /// frames.
     pub(super) fn send(&self, frame: Vec<u8>, lane: Lane) {
         let frame = match lane {
             Lane::Datagram => match self.connection.send_datagram(Bytes::from(frame.clone())) {
@@ -166,30 +173,31 @@ impl Link {
         }
     }
 
-    /// Ends a connection that leads nowhere any more.
+    /// Closes a connection whose network path no longer exists.
     pub(super) fn give_up(&self) {
         self.connection.close(VarInt::from_u32(0), b"");
     }
 
-    /// Ends the connection.
+    /// Closes the connection and sends the reason to the peer.
     pub(super) fn close(&self, why: Why) {
         self.connection.close(VarInt::from_u32(2), why.to_string().as_bytes());
     }
 
-    /// How long a packet takes to the peer and back.
+    /// Returns the round-trip time to the peer.
     pub(super) fn round_trip(&self) -> Duration {
         self.connection.rtt()
     }
 
-    /// The address of this node that it goes by, if that is known.
+    /// Returns the local IP address of the connection, if known.
     pub(super) fn local_ip(&self) -> Option<IpAddr> {
         self.connection.local_ip().map(|ip| ip.to_canonical())
     }
 
-    /// A stream for one request.
+    /// Opens a stream for one request.
     ///
     /// # Errors
-    /// The connection has ended, or too many requests are under way on it.
+    ///
+    /// Fails if the connection has closed or has too many requests in progress.
     pub(super) async fn open(&self, request: Request) -> io::Result<PeerStream> {
         let (mut send, receive) = timeout(FIRST_BYTE, self.connection.open_bi()).await??;
         let kind = match request {
@@ -207,14 +215,15 @@ async fn write(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>>) {
             return;
         }
     }
-    // Nobody has anything to say any more, but requests may be under way. The stream stays open: its end would be the connection's.
+    // All senders are gone, but requests may still be running. Keep the control stream open, because ending it would
+    // close the connection.
     std::future::pending().await
 }
 
 async fn read(mut stream: RecvStream, tell: &impl Fn(Event)) {
     let mut bytes = Vec::with_capacity(4096);
     loop {
-        // The head says how long the frame is, and has been held against the bound before memory is set aside.
+        // The header gives the frame length, which is checked against its limit before any memory is allocated.
         let header = match Message::header(&bytes) {
             Ok(header) => header,
             Err(_) => return tell(Event::Garbled),
@@ -242,7 +251,7 @@ async fn datagrams(connection: &Connection, tell: &impl Fn(Event)) -> Option<()>
     }
 }
 
-/// Until nobody but the caller has used the connection for [`LINGER`].
+/// Completes when only the caller has held the connection for [`LINGER`].
 async fn unused(in_use: &InUse) {
     let mut idle = false;
     while !idle || Arc::strong_count(in_use) > 1 {
@@ -251,7 +260,7 @@ async fn unused(in_use: &InUse) {
     }
 }
 
-/// Streams of the peer: requests are handed on, of others nothing is known in this version.
+/// Accepts the peer's streams. Request streams are passed to `tell`; this version has no use for other streams.
 async fn requests(connection: &Connection, in_use: &InUse, tell: &impl Fn(Event)) -> Option<()> {
     loop {
         tokio::select! {
@@ -259,13 +268,13 @@ async fn requests(connection: &Connection, in_use: &InUse, tell: &impl Fn(Event)
                 let (send, receive) = opened.ok()?;
                 tell(Event::Request(PeerStream { send, receive, _in_use: in_use.clone() }));
             }
-            // Dropped, which tells the peer that nobody reads it.
+            // Dropping the stream tells the peer that it will not be read.
             opened = connection.accept_uni() => drop(opened.ok()?),
         }
     }
 }
 
-/// The two directions of a stream for one request. What is dropped before its end is called off.
+/// The bidirectional stream of one request. Dropping it early cancels the request.
 #[derive(Debug)]
 pub struct PeerStream {
     send: SendStream,
@@ -274,7 +283,7 @@ pub struct PeerStream {
 }
 
 impl PeerStream {
-    /// Reads the first byte; nothing for a kind that this version does not know.
+    /// Reads the request kind from the first byte. Returns `None` for an unknown kind, an error or a timeout.
     pub(super) async fn request(&mut self) -> Option<Request> {
         match timeout(FIRST_BYTE, self.receive.read_u8()).await {
             Ok(Ok(REQUEST)) => Some(Request::Object),
@@ -283,10 +292,10 @@ impl PeerStream {
         }
     }
 
-    /// Until the peer has all that was written, or wants no more of it: then the rest, which may be as much as the stream's window, is not
-    /// sent. Nobody else sees to that once the stream has been dropped.
+    /// Waits until the peer has received all data or has stopped reading. If the peer stops, resets the stream so that
+    /// the buffered data, up to a full stream window, is not sent. Merely dropping the stream would not do that.
     pub async fn sent(mut self) {
-        // It has been finished already, or is broken off here.
+        // An error means that the stream was already finished or reset.
         let _ = self.send.finish();
         if let Ok(Some(why)) = self.send.stopped().await {
             let _ = self.send.reset(why);

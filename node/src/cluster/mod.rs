@@ -1,7 +1,8 @@
-//! The other nodes of the site. Contains no rule: what is decided is decided by `imirror_protocol`.
+//! Communication with the other nodes of the site. This module only performs I/O; `imirror_protocol` makes the
+//! decisions.
 //!
-//! Nodes talk over QUIC only. Where a network blocks UDP they serve alone and say why: a second transport would need its own way for
-//! connections to come about and to end.
+//! Nodes communicate only over QUIC. If the network blocks UDP, each node serves clients on its own and logs the
+//! reason. There is no fallback transport, because it would need its own connection management.
 
 pub mod description;
 pub mod discovery;

@@ -1,9 +1,10 @@
-//! Packets on the UDP port that are no node's: told from packets of connections before anything is done with them, dropped, counted,
-//! and said once.
+//! Filters out UDP packets that do not come from a node, before QUIC processes them. They are dropped and counted, and
+//! the first one is logged.
 //!
-//! Any packet but the first of a connection carries an identifier that this node has made (RFC 9000, 5.1). Half of it is random, the
-//! other half tells that it is of this node, also after a restart, when peers go on for a while as if nothing had happened. Only what
-//! ends a connection that its sender has forgotten carries none (10.3): it is let through from where nodes have been met.
+//! After the handshake, every packet carries a connection ID that this node generated (RFC 9000, section 5.1). Half of
+//! the ID is random and the other half is a keyed hash of it, so the node recognises its IDs even after a restart, when
+//! peers keep using old connections for a while. Only stateless resets carry no such ID (section 10.3). They are
+//! accepted from addresses at which nodes have been connected.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,17 +24,17 @@ use super::endpoint::canonical;
 use super::identity::Identity;
 use crate::os::entropy;
 
-/// Bytes of a connection's identifier, and of the half of it that is random.
+/// The length of a connection ID, in bytes. The first `RANDOM_LEN` bytes are random.
 const ID_LEN: usize = 8;
 const RANDOM_LEN: usize = 4;
 
-/// Addresses of nodes that are remembered.
+/// The maximum number of remembered node addresses.
 const NODES_MAX: usize = 4096;
 
-/// The version of QUIC that all nodes speak; zero is the answer to one that is not spoken (RFC 9000, 17.2.1).
+/// The accepted QUIC versions: version 1, and zero, which marks version negotiation (RFC 9000, section 17.2.1).
 const VERSIONS: [[u8; 4]; 2] = [[0, 0, 0, 1], [0; 4]];
 
-/// Makes identifiers, and knows its own.
+/// Generates connection IDs and recognises the ones that this node generated.
 #[derive(Clone, Copy)]
 pub(super) struct Ids {
     key: [u8; 32],
@@ -52,7 +53,7 @@ impl Ids {
         id
     }
 
-    /// Can it be of a connection, or begin one?
+    /// Returns whether `packet` can belong to a connection of this node or start a new one.
     fn may_be_of_a_node(&self, packet: &[u8]) -> bool {
         const FIXED: u8 = 0x40;
         match packet {
@@ -82,7 +83,7 @@ impl ConnectionIdGenerator for Ids {
     }
 }
 
-/// Counts of dropped packets, and addresses that sent only such.
+/// The count of dropped packets, and the node addresses that are exempt from filtering.
 #[derive(Debug, Default)]
 pub struct Noise {
     packets: AtomicU64,
@@ -90,12 +91,12 @@ pub struct Noise {
 }
 
 impl Noise {
-    /// How many packets were dropped.
+    /// Returns the number of dropped packets.
     pub fn packets(&self) -> u64 {
         self.packets.load(Ordering::Relaxed)
     }
 
-    /// A node of the site has been met there.
+    /// Exempts the address of a connected node from filtering.
     pub(super) fn met(&self, node: SocketAddr) {
         let mut nodes = self.nodes();
         if nodes.len() < NODES_MAX {
@@ -118,7 +119,7 @@ impl Noise {
     }
 }
 
-/// A socket of which only packets come that may be of nodes.
+/// A UDP socket that delivers only packets that can come from nodes.
 pub(super) struct Quiet {
     pub(super) socket: Arc<dyn AsyncUdpSocket>,
     pub(super) ids: Ids,
@@ -132,7 +133,8 @@ impl fmt::Debug for Quiet {
 }
 
 impl Quiet {
-    /// Moves what is noise behind the rest; returns how many are left. What came as one is of one sender, and told by its first.
+    /// Moves the accepted packets to the front and returns their number. Packets that the kernel coalesced have the
+    /// same sender, so only the first of them is checked.
     fn sorted(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], received: usize) -> usize {
         let mut left = 0;
         for i in 0..received {
@@ -164,7 +166,7 @@ impl AsyncUdpSocket for Quiet {
     ) -> Poll<io::Result<usize>> {
         let received = ready!(self.socket.poll_recv(cx, bufs, meta))?;
         match self.sorted(bufs, meta, received) {
-            // Nothing but noise: others have their turn before the rest of it is looked at.
+            // The whole batch was dropped. Yield to other tasks before reading more.
             0 if received > 0 => {
                 cx.waker().wake_by_ref();
                 Poll::Pending

@@ -1,5 +1,5 @@
-//! The site as the rest of the node sees it. What is decided is decided by `imirror_protocol::Cluster`, which `driver.rs` drives under one
-//! short lock.
+//! The interface through which the rest of the node uses the site. `imirror_protocol::Cluster` makes the decisions, and
+//! `driver.rs` runs it under a single, briefly held lock.
 
 mod claims;
 mod complaints;
@@ -47,13 +47,13 @@ pub use host::{Host, Load};
 #[derive(Debug, Clone)]
 pub struct Profile {
     pub name: String,
-    /// The address to listen at: TCP for clients, UDP of the same port for peers.
+    /// The listen address. Clients use TCP, and peers use UDP on the same port.
     pub listen: SocketAddr,
     /// See [`Config::copies_max`].
     pub copies_max: usize,
 }
 
-/// Counters since the start.
+/// Counters of cluster traffic since the node started.
 #[derive(Debug, Default)]
 struct Counters {
     handshakes_refused: AtomicU64,
@@ -62,7 +62,7 @@ struct Counters {
     misbehaved: AtomicU64,
 }
 
-/// See the module head. Cheap to clone.
+/// A handle to this node's membership in the site. It is cheap to clone.
 #[derive(Clone)]
 pub struct Site(Arc<Inner>);
 
@@ -70,22 +70,22 @@ struct Inner {
     own: NodeId,
     announcement: Announcement,
     discovery: Mutex<Option<Discovery>>,
-    /// `None`: no UDP, and so no peers.
+    /// `None` if UDP is not available, in which case the node has no peers.
     endpoint: Option<Endpoint>,
     origin: tokio::time::Instant,
     state: Mutex<State>,
-    /// There is something to be done earlier than was planned.
+    /// Wakes the driver when the state machine's deadline moves earlier.
     sooner: Notify,
-    /// Requests gathered by `requested`: the state machine is not woken for each hit.
+    /// The tallies collected by `requested`. They are batched so that a cache hit does not wake the state machine.
     requests: Mutex<Vec<Arc<Tally>>>,
-    /// The latest object of each name. Its lock is taken before that of `state`.
+    /// The most recently requested object for each package name. Lock this before `state`.
     latest: Mutex<BTreeMap<Arc<str>, Key>>,
     errands: mpsc::UnboundedSender<Errand>,
-    /// Taken by `start`.
+    /// The receiving end of `errands`, until `start` takes it.
     waiting_errands: Mutex<Option<mpsc::UnboundedReceiver<Errand>>>,
     connections: AtomicU64,
     handshakes: Arc<Semaphore>,
-    /// Addresses at which members were last connected. Its lock is taken before that of `state`.
+    /// The address at which each member was last connected. Lock this before `state`.
     met: Mutex<BTreeMap<NodeId, SocketAddr>>,
     complaints: Mutex<BTreeMap<Complaint, tokio::time::Instant>>,
     counters: Counters,
@@ -102,13 +102,13 @@ struct State {
     confirmations: BTreeMap<Key, Vec<oneshot::Sender<Option<Known>>>>,
     offers: BTreeMap<Key, oneshot::Sender<Option<NodeId>>>,
     orders: BTreeMap<u64, oneshot::Sender<Forgotten>>,
-    /// Nodes that have said goodbye and have not come back.
+    /// The nodes that announced their shutdown and have not returned.
     left: BTreeSet<NodeId>,
     planned: Option<Instant>,
 }
 
 impl Site {
-    /// A node that listens for the others and knows nobody yet; [`Self::start`] begins the talk. To be called in a runtime.
+    /// Opens the QUIC endpoint. The node contacts no peers until [`Self::start`] is called. Requires a Tokio runtime.
     pub fn open(identity: &Identity, profile: Profile, clock: &Clock) -> Self {
         let noise = Arc::default();
         let endpoint = endpoint::open(identity, profile.listen, &noise)
@@ -130,7 +130,7 @@ impl Site {
         Self::new(announcement, endpoint, noise, cluster)
     }
 
-    /// A node of no site, for tests and benchmarks: it never meets anybody.
+    /// Returns a standalone node that never has peers, for tests and benchmarks.
     pub fn alone() -> Self {
         let node = NodeId(entropy::random_bytes());
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -175,7 +175,7 @@ impl Site {
         }))
     }
 
-    /// Begins to talk with others, and lets them in.
+    /// Starts the driver and discovery, and begins to accept connections from peers.
     pub fn start(&self, host: Arc<dyn Host>, wanted: Wanted) {
         let errands = self.0.waiting_errands.lock().take();
         let Some(errands) = errands else { return };
@@ -189,17 +189,17 @@ impl Site {
         }
     }
 
-    /// Returns this node's id.
+    /// Returns this node's ID.
     pub fn own(&self) -> NodeId {
         self.0.own
     }
 
-    /// Of which site this node is.
+    /// Returns the ID of this node's site.
     pub fn id(&self) -> SiteId {
         self.0.announcement.site
     }
 
-    /// Is another node of the site called so?
+    /// Returns whether another member of the site has this name.
     pub fn has_other_named(&self, name: &str) -> bool {
         self.status().members.iter().any(|member| member.name == name)
     }
@@ -212,52 +212,52 @@ impl Site {
         SiteCounts { handshakes_refused, frames_received, frames_sent, misbehaved, noise }
     }
 
-    /// The site as this node sees it.
+    /// Returns this node's view of the site.
     pub fn status(&self) -> Status {
         self.0.state().cluster.status()
     }
 
-    /// Did this node say that it goes? Then nobody need look for it.
+    /// Returns whether `node` announced its shutdown, in which case it should not be reported as missing.
     pub fn has_left(&self, node: NodeId) -> bool {
         self.0.state().left.contains(&node)
     }
 
-    /// Nodes of other sites on this network.
+    /// Returns the nodes of other sites on the local network.
     pub fn neighbours(&self) -> Vec<Neighbour> {
         self.0.discovery().as_ref().map_or_else(Vec::new, Discovery::neighbours)
     }
 
-    /// Changes whenever a node comes or goes.
+    /// Returns a counter that changes whenever a node joins or leaves.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
-    /// How long a packet takes to a peer and back, if there is a connection.
+    /// Returns the round-trip time to `peer`, if it is connected.
     pub fn round_trip(&self, peer: NodeId) -> Option<Duration> {
         self.0.state().links.get(&peer).and_then(|links| links.last()).map(Link::round_trip)
     }
 
-    /// Returns a node's name for people; its id when it has sent none.
+    /// Returns a node's display name, or its ID if it has not sent a name.
     pub fn name_of(&self, node: NodeId) -> String {
         self.0.state().cluster.name_of(node).map_or_else(|| node.to_string(), plain)
     }
 
-    /// For lists handed to clients: see [`Cluster::nodes_by_load`].
+    /// Returns the nodes for a mirror list served to a client. See [`Cluster::nodes_by_load`].
     pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         self.0.state().cluster.nodes_by_load(client)
     }
 
-    /// For clients that are set up: see [`Cluster::nodes_for_new`].
+    /// Returns the nodes for a client that is being set up. See [`Cluster::nodes_for_new`].
     pub fn nodes_for_new(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         self.0.state().cluster.nodes_for_new(client)
     }
 
-    /// Is there nobody else? Then nothing of the site needs asking.
+    /// Returns whether this node has no peers, in which case queries to the site can be skipped.
     pub fn is_alone(&self) -> bool {
         self.0.alone.load(Ordering::Relaxed)
     }
 
-    /// Returns the nodes to ask for a key, best first.
+    /// Returns the peers that probably have `key`, best first.
     pub fn plan(&self, key: &KeyHash) -> Plan {
         match self.is_alone() {
             true => Plan::default(),
@@ -265,10 +265,11 @@ impl Site {
         }
     }
 
-    /// A stream for a request to a peer.
+    /// Opens a stream for an object request to `peer`.
     ///
     /// # Errors
-    /// There is no connection with it, or it has ended.
+    ///
+    /// Fails if the peer is not connected or no stream can be opened.
     pub async fn stream(&self, peer: NodeId) -> std::io::Result<PeerStream> {
         self.open_stream(peer, Request::Object).await
     }
@@ -278,7 +279,7 @@ impl Site {
         link.ok_or(std::io::ErrorKind::NotConnected)?.open(request).await
     }
 
-    /// A peer is being asked for an object; to be followed by [`Self::answered`].
+    /// Records the start of an object request to `peer`. Call [`Self::answered`] when the request ends.
     pub fn asked(&self, peer: NodeId) {
         self.0.feed(Input::Asked(peer));
     }
@@ -287,22 +288,22 @@ impl Site {
         self.0.feed(Input::Answered { peer, outcome });
     }
 
-    /// Of all live nodes the one whose business a key is first.
+    /// Returns whether this node is the coordinator for `key`.
     pub fn is_home_of(&self, key: &KeyHash) -> bool {
         self.0.state().cluster.home_of(of(key)) == self.0.own
     }
 
-    /// The store has this now, or has it no more.
+    /// Reports that `key` was added to or removed from the cache.
     pub fn holds(&self, key: &KeyHash, stored: bool) {
         self.0.feed(if stored { Input::Stored(of(key)) } else { Input::Removed(of(key)) });
     }
 
-    /// Has the store had this for as long as the site knows?
+    /// Returns whether `key` is in the inventory that this node advertises.
     pub fn has(&self, key: &KeyHash) -> bool {
         self.0.state().cluster.holds(of(key))
     }
 
-    /// How many other nodes probably have this.
+    /// Returns how many other nodes probably have `key`.
     pub fn copies_elsewhere(&self, key: &KeyHash) -> usize {
         if self.is_alone() { 0 } else { self.0.state().cluster.copies_elsewhere(of(key)) }
     }
@@ -312,12 +313,13 @@ impl Site {
         !self.is_alone() && self.0.state().cluster.is_spare(of(key))
     }
 
-    /// From now on this node gets no more work, or again. It still serves.
+    /// Starts or cancels a drain. A draining node gets no new work but continues to serve requests.
     pub fn drain(&self, draining: bool) {
         self.0.feed(Input::Drain(draining));
     }
 
-    /// While draining: who takes this? `None`: nobody can, or others have it anyway. At most 64 at once.
+    /// Offers `key` to the other nodes during a drain, and returns the node that took it. Returns `None` if no node can
+    /// take it or other copies already exist. At most 64 offers can be open at once.
     pub async fn offer(&self, key: &KeyHash) -> Option<NodeId> {
         let (answer, answered) = oneshot::channel();
         self.0.state().offers.insert(of(key), answer);
@@ -325,7 +327,7 @@ impl Site {
         answered.await.ok().flatten()
     }
 
-    /// Says good-bye to all, and ends all connections.
+    /// Announces this node's shutdown to all peers and closes all connections.
     pub async fn leave(&self) {
         let discovery = self.0.discovery().take();
         self.0.feed(Input::Leave);
@@ -333,7 +335,7 @@ impl Site {
             discovery.leave().await;
         }
         if let Some(endpoint) = &self.0.endpoint {
-            // The good-byes are sent before the connections end.
+            // Give the `Bye` messages time to be sent before the connections close.
             tokio::time::sleep(Duration::from_millis(50)).await;
             endpoint.close(0u32.into(), b"this node stops");
             let _ = tokio::time::timeout(Duration::from_millis(500), endpoint.wait_idle()).await;
@@ -365,7 +367,7 @@ impl std::fmt::Debug for Site {
     }
 }
 
-/// A name that can stand in a header field and in a log, whatever a node calls itself.
+/// Replaces the characters in a node name that are not safe in HTTP headers and logs.
 pub(super) fn plain(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     name.chars().map(|c| if is_plain(c) { c } else { '_' }).collect()

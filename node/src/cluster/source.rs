@@ -1,4 +1,4 @@
-//! An object on its way from a peer: asked for, understood, and the site told how the peer did.
+//! Downloads an object from a peer, and reports the peer's performance to the site.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,35 +18,36 @@ use crate::fault::Fault;
 use crate::os::rate::Limiter;
 use crate::store::{GroupList, ObjectId};
 
-/// A peer that says again and again that it waits itself is believed for so long.
+/// The longest wait for a peer that keeps signalling that it is itself waiting for data.
 const WAITING_MAX: Duration = Duration::from_secs(30);
 
-/// A peer that sends nothing for so long is left: the client behind it notices a pause of less than a second. But on a crowded line QUIC
-/// needs some hundred milliseconds each time that it has lost the end of what it has sent.
+/// A peer that sends nothing for this long is abandoned, because clients notice pauses of less than a second. The
+/// timeout cannot be much shorter: on a congested link, QUIC needs a few hundred milliseconds to recover from each tail
+/// loss.
 const STALL: Duration = Duration::from_millis(900);
 
-/// A peer's answer to a request for an object.
+/// The metadata in a peer's response to an object request.
 #[derive(Debug)]
 pub struct Offer {
     pub described: Described,
     pub total: Option<u64>,
-    /// The object's name, as far as that is known: of a growing object not before its end.
+    /// The object's content hash. It is not known while the peer is still downloading the object.
     pub object: Option<ObjectId>,
-    /// How long ago upstream confirmed it.
+    /// The time since the object was last revalidated with upstream.
     pub confirmed_age: Duration,
 }
 
-/// The bytes of an object, or of a part of it, as a peer sends them.
+/// A stream of an object's bytes, or a range of them, from a peer.
 #[derive(Debug)]
 pub struct PeerSource {
     call: Call,
-    /// The peer's name for people.
+    /// The peer's display name.
     name: String,
     sending: Sending,
     /// The offset of the next byte.
     at: u64,
     end: u64,
-    /// The limit for transfers that nobody waits for.
+    /// The bandwidth limit for background transfers.
     limiter: Option<Arc<Limiter>>,
 }
 
@@ -56,7 +57,7 @@ enum Sending {
     Growing(Following<PeerStream>),
 }
 
-/// A peer is asked; the site learns how that went, once.
+/// One request to a peer. Dropping it reports the outcome to the site.
 #[derive(Debug)]
 struct Call {
     site: Site,
@@ -79,7 +80,8 @@ impl Call {
         self.outcome = Some(trouble.outcome());
     }
 
-    /// Returns the offer, unless it cannot be true.
+    /// Passes `offer` through. `None` means that the peer's description was invalid, which is recorded against the
+    /// peer.
     fn sensible(&mut self, offer: Option<Offer>) -> Option<Offer> {
         if offer.is_none() {
             self.outcome = Some(Outcome::Wrong);
@@ -90,15 +92,15 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        // A transfer that the client gave up counts as served: there was no reason to complain so far.
+        // A transfer that the client abandoned counts as served, because the peer has done nothing wrong.
         let outcome = self.outcome.unwrap_or_else(|| Outcome::Served(self.asked_at.elapsed()));
         self.site.answered(self.peer, outcome);
     }
 }
 
 impl Site {
-    /// Asks a peer for `range` of what a key names; `first_byte` is the patience for its first words. `None` when it has not got it or
-    /// does not answer, which the site then knows.
+    /// Requests `range` of the object for `key` from `peer`. `first_byte` is the timeout for the start of the response.
+    /// Returns `None` if the peer cannot serve the object or does not respond; the outcome is reported to the site.
     pub async fn get(
         &self,
         peer: NodeId,
@@ -130,7 +132,8 @@ impl Site {
         Some((PeerSource { call, name, sending, at: range.start, end, limiter: None }, offer))
     }
 
-    /// Asks a peer about the object that a key names; no content is sent. `None` as for [`Self::get`].
+    /// Requests only the metadata of the object for `key` from `peer`. Returns `None` in the same cases as
+    /// [`Self::get`].
     pub async fn head(&self, peer: NodeId, key: &KeyHash, first_byte: Duration) -> Option<Offer> {
         let question = Question { key: Key(key.0), known: Known::Nothing, want: Want::Head, spans: Vec::new() };
         let (mut call, reply) = self.put(peer, question, first_byte).await?;
@@ -145,7 +148,7 @@ impl Site {
         call.sensible(offer)
     }
 
-    /// Puts a question to a peer. `None` when it has no time or does not answer.
+    /// Sends a request to `peer`. Returns `None` if the peer is busy or the request fails.
     async fn put(&self, peer: NodeId, question: Question, first_byte: Duration) -> Option<(Call, Reply<PeerStream>)> {
         let mut call = Call::begin(self, peer);
         let patience = TransferPatience { first_byte, stall: STALL };
@@ -175,22 +178,22 @@ impl PeerSource {
         self.call.peer
     }
 
-    /// Returns the peer's name for people.
+    /// Returns the peer's display name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Does it send all of these bytes, and them next?
+    /// Returns whether `bytes` starts at the current offset and lies within the requested range.
     pub fn will_send(&self, bytes: &Range<u64>) -> bool {
         self.at == bytes.start && bytes.end <= self.end
     }
 
-    /// From now on it keeps to a limit, together with all that keep to the same.
+    /// Applies a bandwidth limit, which is shared by all transfers that use the same `limiter`.
     pub fn limit(&mut self, limiter: Arc<Limiter>) {
         self.limiter = Some(limiter);
     }
 
-    /// For the other parts of the same object, from this peer or another.
+    /// Returns the group hashes of a complete object. They can be reused to request other ranges from any peer.
     pub fn list(&self) -> Option<&Arc<GroupList>> {
         match &self.sending {
             Sending::Finished(incoming) => Some(incoming.list()),
@@ -198,10 +201,12 @@ impl PeerSource {
         }
     }
 
-    /// The next bytes; `None` after the last that were asked for. Those of a finished object have been checked.
+    /// Returns the next bytes, or `None` at the end of the requested range. The bytes are already verified if the peer
+    /// has the complete object.
     ///
     /// # Errors
-    /// Of the peer: another source has to be found for the rest.
+    ///
+    /// Fails if the peer stalls, disconnects or sends invalid data. The rest must then come from another source.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Fault> {
         loop {
             if self.at >= self.end {
@@ -219,7 +224,7 @@ impl PeerSource {
             match next {
                 Ok(Some((offset, mut bytes))) => {
                     self.call.served();
-                    // Groups come whole: what is not wanted of the first and the last goes.
+                    // Peers send whole groups, so trim the first and the last group to the requested range.
                     let skip = self.at.saturating_sub(offset).min(bytes.len() as u64);
                     bytes.advance(usize::try_from(skip).unwrap_or(bytes.len()));
                     let wanted = usize::try_from(self.end - self.at).unwrap_or(usize::MAX);

@@ -1,8 +1,10 @@
-//! Asks a peer for an object, over a stream that somebody else has opened.
+//! The requesting side of an object transfer, over a stream that the caller has opened.
 //!
-//! Of a finished object no byte is passed on that has not been checked against the object's name; a growing one comes as it grows,
-//! and whoever reads it checks it at the end. Knows no connection and no store. Everything may be dropped at any time, and nothing
-//! is left running; `next` may also be dropped and called again.
+//! The bytes of a complete object are verified against its hash before they are returned. An object that the peer is
+//! still downloading is streamed unverified, and the caller must verify it at the end.
+//!
+//! This module knows nothing about connections or the cache. Every value can be dropped at any time without leaving a
+//! task running, and `next` is cancel-safe.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,36 +21,38 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use crate::fault::{Cause, Fault, Retry, Whose};
 use crate::store::{GroupList, ObjectId};
 
-/// Bytes of the list that are read at once: a peer that claims a great object costs no more memory than it sends.
+/// The list of group hashes is read in steps of this many bytes, so that a peer that declares a huge object costs no
+/// more memory than it actually sends.
 const LIST_STEP: usize = 64 * 1024;
 
-/// The request for an object.
+/// A request for an object.
 #[derive(Debug, Clone)]
 pub struct Question {
     pub key: Key,
     pub known: Known,
     pub want: Want,
-    /// At most `SPANS_MAX`; none mean all. Of a growing object only the first counts.
+    /// The requested ranges, at most `SPANS_MAX`. An empty list requests the whole object. If the peer is still
+    /// downloading the object, only the first range is served.
     pub spans: Vec<Span>,
 }
 
-/// The part of the content that is known already.
+/// The requester's prior knowledge of the content.
 #[derive(Debug, Clone)]
 pub enum Known {
-    /// Nothing: any version will do.
+    /// Any version of the object is acceptable.
     Nothing,
-    /// Only this will do.
+    /// Only the content with this hash is acceptable.
     Object(ObjectId),
-    /// Only this will do, and its list need not come again.
+    /// Only the content with these group hashes is acceptable, and the peer need not send the hashes again.
     List(Arc<GroupList>),
 }
 
-/// How long to wait for a peer.
+/// The timeouts for a transfer from a peer.
 #[derive(Debug, Clone, Copy)]
 pub struct TransferPatience {
-    /// For its first words.
+    /// Timeout for the start of the response.
     pub first_byte: Duration,
-    /// For the next bytes.
+    /// Timeout for each later read.
     pub stall: Duration,
 }
 
@@ -58,38 +62,38 @@ impl Default for TransferPatience {
     }
 }
 
-/// The answer of the peer.
+/// The peer's response to a request.
 #[derive(Debug)]
 pub enum Reply<S> {
     NotHere,
     Busy,
-    /// Only the head was asked for, and all is there.
+    /// The response to a metadata request for a complete object.
     Head(Finished),
-    /// Only the head was asked for, and the content is still coming.
+    /// The response to a metadata request for an object that the peer is still downloading.
     GrowingHead(Growing),
     Finished(Incoming<S>),
     Growing(Following<S>),
 }
 
-/// Why a transfer ended early, and who is to blame.
+/// A failed transfer: the peer and the kind of failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
     pub peer: NodeId,
     pub what: What,
 }
 
-/// The behaviour of the peer.
+/// The way in which a peer failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum What {
-    /// It sent nothing for so long.
+    /// The peer sent nothing for this long.
     Stalled(Duration),
-    /// The stream ended early or could not be used, or it said that the rest will not come.
+    /// The stream failed or ended early, or the peer reported that it cannot send the rest.
     Broken,
-    /// It sent what cannot be right.
+    /// The peer sent invalid data, which the string describes.
     Wrong(&'static str),
 }
 
-/// A finished object on its way.
+/// The transfer of an object that the peer has completely.
 #[derive(Debug)]
 pub struct Incoming<S> {
     source: Source<S>,
@@ -98,19 +102,20 @@ pub struct Incoming<S> {
     groups: VecDeque<Range<u64>>,
 }
 
-/// A growing object on its way.
+/// The transfer of an object that the peer is still downloading.
 #[derive(Debug)]
 pub struct Following<S> {
     source: Source<S>,
     growing: Growing,
-    /// Start of the span.
+    /// The offset at which the requested range starts.
     first: u64,
-    /// The bytes still to come; the end is the greatest there may be.
+    /// The range that has not arrived yet. Its end is an upper bound if the object's size is unknown.
     left: Range<u64>,
     end: Option<Option<(ObjectId, u64)>>,
 }
 
-/// Asks. `stream` is a fresh one of `peer`, its tag already sent.
+/// Sends a request and reads the start of the response. `stream` must be a new stream to `peer` on which only the
+/// request kind has been sent.
 pub async fn ask<S>(
     peer: NodeId,
     stream: S,
@@ -166,18 +171,19 @@ where
 }
 
 impl<S: AsyncRead + Unpin> Incoming<S> {
-    /// Returns the peer's description of the object; its name and, but for the length of the last group, its size are proven.
+    /// Returns the object's metadata. The hash and the number of groups match the list of group hashes, but the length
+    /// of the last group is not verified yet.
     pub fn finished(&self) -> &Finished {
         &self.finished
     }
 
-    /// For the same object from other peers.
+    /// Returns the group hashes, which can be reused to request the same object from other peers.
     pub fn list(&self) -> &Arc<GroupList> {
         &self.list
     }
 
-    /// The next group, checked, and its offset; `None` after the last that was asked for. After trouble there is no use in
-    /// another call: ask another peer for what is missing.
+    /// Returns the offset and the verified bytes of the next group, or `None` after the last requested group. After an
+    /// error, do not call this again; request the missing bytes from another peer.
     pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, Trouble> {
         let Some(index) = self.groups.front().map(|groups| groups.start) else { return Ok(None) };
         let start = index * GROUP;
@@ -198,16 +204,16 @@ impl<S: AsyncRead + Unpin> Incoming<S> {
 }
 
 impl<S: AsyncRead + Unpin> Following<S> {
-    /// Returns the peer's description of the object.
+    /// Returns the object's metadata.
     pub fn growing(&self) -> &Growing {
         &self.growing
     }
 
-    /// The next bytes and their offset, not checked; `None` when the span is through.
+    /// Returns the offset and the next unverified bytes, or `None` at the end of the range.
     pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, Trouble> {
         while self.end.is_none() {
             match self.source.hear().await? {
-                // The peer waits itself, and says so.
+                // An empty piece signals that the peer is itself waiting for data.
                 Heard::Piece(bytes) if bytes.is_empty() => {}
                 Heard::Piece(bytes) => {
                     let start = self.left.start;
@@ -221,9 +227,9 @@ impl<S: AsyncRead + Unpin> Following<S> {
                     let size = object.map(|(_, size)| size).or(self.growing.total);
                     let contradicts = self.growing.total.is_some_and(|total| size != Some(total));
                     let short = size.is_none_or(|size| self.left.start < self.left.end.min(size));
-                    // A request beyond the end gets nothing, and nobody is to blame.
+                    // A range that starts beyond the end of the object is empty, which is not the peer's fault.
                     let long = size.is_some_and(|size| self.left.start > size.max(self.first));
-                    // Without a size it may only be through when the span is.
+                    // If the size is unknown, the transfer can end only at the end of the requested range.
                     if contradicts || long || (short && !self.left.is_empty()) {
                         return Err(self.source.wrong("an end before the end, or after it"));
                     }
@@ -236,24 +242,24 @@ impl<S: AsyncRead + Unpin> Following<S> {
         Ok(None)
     }
 
-    /// After the last bytes: what the peer says the whole object is, if it was completed.
+    /// Returns the hash and the size that the peer reported at the end of the transfer, if its download had finished.
     pub fn completed(&self) -> Option<(ObjectId, u64)> {
         self.end.flatten()
     }
 }
 
-/// A frame of a peer.
+/// A frame received from a peer.
 enum Heard {
     Piece(Bytes),
     Said(Answer),
 }
 
-/// A stream of a peer, what has been read of it, and how long to wait for more.
+/// A buffered stream from a peer, with a read timeout.
 #[derive(Debug)]
 struct Source<S> {
     peer: NodeId,
     stream: S,
-    /// Kept between calls, so that a call may be dropped in the middle.
+    /// The buffer persists between calls, which makes reading cancel-safe.
     buffer: BytesMut,
     patience: Duration,
 }
@@ -274,7 +280,7 @@ impl<S: AsyncWrite + Unpin> Source<S> {
 }
 
 impl<S: AsyncRead + Unpin> Source<S> {
-    /// Reads until so many bytes are in the buffer.
+    /// Reads until the buffer holds `length` bytes.
     async fn fill(&mut self, length: usize) -> Result<(), Trouble> {
         self.buffer.reserve(length.saturating_sub(self.buffer.len()));
         while self.buffer.len() < length {
@@ -289,7 +295,7 @@ impl<S: AsyncRead + Unpin> Source<S> {
         Ok(())
     }
 
-    /// The answer to the question. A peer that has to wait itself says so by empty pieces.
+    /// Reads the first response frame, skipping the empty pieces that a waiting peer sends.
     async fn answer(&mut self) -> Result<Answer, Trouble> {
         loop {
             match self.hear().await? {
@@ -300,7 +306,7 @@ impl<S: AsyncRead + Unpin> Source<S> {
         }
     }
 
-    /// The next frame; kinds of later versions are skipped.
+    /// Reads the next frame, skipping kinds that this version does not know.
     async fn hear(&mut self) -> Result<Heard, Trouble> {
         loop {
             let mut head = 2;
@@ -326,10 +332,10 @@ impl<S: AsyncRead + Unpin> Source<S> {
         }
     }
 
-    /// The list of chaining values, checked against the object's name.
+    /// Reads the list of chaining values and verifies it against the object's hash.
     async fn list(&mut self, finished: &Finished) -> Result<GroupList, Trouble> {
         let object = ObjectId(finished.object);
-        // Bounded by the greatest size that a message may tell.
+        // Decoding has limited `size` to `OBJECT_MAX`, which bounds the list.
         let mut left = usize::try_from(GroupList::len_of(finished.size) * 32).unwrap_or(usize::MAX);
         let mut values = Vec::new();
         while left > 0 {

@@ -1,4 +1,4 @@
-//! Which of this machine's interfaces lead to the site, and its addresses there.
+//! Selects the network interfaces on which other nodes can be found, and this node's addresses on them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,7 +6,7 @@ use if_addrs::Interface;
 
 use crate::os::{net, netlink};
 
-/// Interfaces that a host shares with its containers, virtual machines and overlays of clusters; more letters may follow.
+/// Name prefixes of interfaces for containers, virtual machines and overlay networks.
 const INSIDE: [&str; 32] = [
     "veth",
     "ve-",
@@ -42,7 +42,7 @@ const INSIDE: [&str; 32] = [
     "zt",
 ];
 
-/// Tunnels and what is not a network; a number may follow.
+/// Names of tunnels and pseudo-interfaces, which can be followed by a number.
 const NOWHERE: [&str; 15] = [
     "lo",
     "tun",
@@ -61,18 +61,18 @@ const NOWHERE: [&str; 15] = [
     "wwan",
 ];
 
-/// Is an interface of this name one on which other machines of the site may be? All are that are not known for something
-/// else: people and distributions name theirs as they like.
+/// Returns whether other nodes may be reachable through the interface `name`. Unknown names are accepted, because
+/// administrators and distributions name interfaces freely.
 pub(super) fn leads_to_the_site(name: &str) -> bool {
     let number = |rest: &str| rest.bytes().all(|b| b.is_ascii_digit());
     let is_nowhere = NOWHERE.iter().any(|kind| name.strip_prefix(kind).is_some_and(number));
-    // A bridge that docker has made is named by a hash; `br-lan` is somebody's LAN.
+    // Docker names its bridges `br-` plus a hash. Other bridges, such as `br-lan`, are real networks.
     let is_of_docker = |hash: &str| hash.len() == 12 && hash.bytes().all(|b| b.is_ascii_hexdigit());
     let is_inside = INSIDE.iter().any(|kind| name.starts_with(kind));
     !is_nowhere && !is_inside && !name.strip_prefix("br-").is_some_and(is_of_docker)
 }
 
-/// The names of this machine's links to the site that are up, each once.
+/// Returns the distinct names of the active interfaces on which other nodes may be reachable.
 pub(super) fn links() -> Vec<String> {
     let all = if_addrs::get_if_addrs().unwrap_or_default();
     let mut names: Vec<String> = all
@@ -85,8 +85,8 @@ pub(super) fn links() -> Vec<String> {
     names
 }
 
-/// Returns this node's addresses for others when it listens on `listen`, best first. Addresses that only this link
-/// knows is not among it.
+/// Returns the addresses to advertise for a node that listens on `listen`, best first. If `listen` is a wildcard,
+/// link-local and temporary addresses are excluded.
 pub fn own_addresses(listen: SocketAddr) -> Vec<SocketAddr> {
     if !listen.ip().is_unspecified() {
         return vec![listen];
@@ -96,8 +96,9 @@ pub fn own_addresses(listen: SocketAddr) -> Vec<SocketAddr> {
     best_first(&all, listen, net::routed_address())
 }
 
-/// Of each interface its first address of each family before any second one, IPv4 before IPv6, and first where the world is: most
-/// machines are on that network, and the first few are told.
+/// Orders the usable addresses, because only the first few are advertised. Each interface's first address of each
+/// family comes before any second address. Within those groups, IPv4 comes before IPv6, and then the interface with the
+/// default route comes first, because most machines are on that network.
 fn best_first(all: &[Interface], listen: SocketAddr, towards_the_world: Option<IpAddr>) -> Vec<SocketAddr> {
     let serves = |ip: IpAddr| listen.is_ipv6() || ip.is_ipv4();
     let usable = |interface: &&Interface| {
@@ -234,7 +235,7 @@ mod tests {
         ];
         for (towards_the_world, expected) in [
             ("198.51.100.1", ["198.51.100.1:1", "192.0.2.1:1", "[2001:db8::1]:1"]),
-            // All goes by a VPN, but the others of the site are not there.
+            // The default route is a VPN, through which the other nodes are not reachable.
             ("203.0.113.1", ["192.0.2.1:1", "198.51.100.1:1", "[2001:db8::1]:1"]),
         ] {
             let told = best_first(&all, "[::]:1".parse().unwrap(), Some(towards_the_world.parse().unwrap()));

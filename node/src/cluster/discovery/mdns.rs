@@ -1,5 +1,5 @@
-//! Announces this node on the links of the site and hears of the others (RFC 6762, RFC 6763). The daemon of `mdns-sd` has a
-//! thread of its own; this task reads what it finds and starts it again when it is lost.
+//! Announces this node and discovers others with multicast DNS (RFC 6762, RFC 6763). The `mdns-sd` daemon runs on its
+//! own thread. The task in this module reads the daemon's events and restarts the daemon if it fails.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,32 +19,34 @@ use super::{Announcement, Candidate, How, Neighbour, Neighbours, interfaces};
 use crate::cluster::site::plain;
 use crate::os::clock::Clock;
 
-/// The service of nodes.
+/// The service type for nodes.
 const NODES: &str = "_imirror._udp.local.";
-/// The service that apt's clients of other caches look for, too.
+/// The service type that apt proxy auto-detection looks for. Other caches announce it too.
 const PROXIES: &str = "_apt_proxy._tcp.local.";
-/// Of what is announced, not of the program.
+/// The version of the announcement format, which is independent of the imirror version.
 const VERSION: &str = "1";
 
-/// Letters of a node's name.
+/// The maximum length of an announced node name, in characters.
 const NAME_MAX: usize = 64;
-/// Addresses of one node.
+/// The maximum number of addresses accepted for one node.
 const ADDRESSES_MAX: usize = 16;
-/// Instances that the daemon keeps in memory: whoever announces more is not a site, and the daemon forgets all of it.
+/// The maximum number of service instances. No real site has more, so beyond this the daemon is restarted to free its
+/// memory.
 const INSTANCES_MAX: usize = 1024;
 
 const ADDRESSES_CHECKED_EVERY_SECONDS: u32 = 2;
-/// Addresses of proxies that are tried.
+/// The maximum number of proxy addresses to try.
 const PROXIES_MAX: usize = 16;
 const LOOKED_AGAIN_AFTER: Duration = Duration::from_secs(30);
 const AFTER_A_GOODBYE: Duration = Duration::from_secs(3);
-/// Longer than it takes to find out that nobody else has a name, and to announce it twice (RFC 6762 section 8).
+/// The delay before announcing an address change. It exceeds the time needed to probe for a name and announce it twice
+/// (RFC 6762, section 8).
 const ANNOUNCED_AGAIN_AFTER: Duration = Duration::from_secs(3);
 const STARTED_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const HOST_ASKED_FOR_MILLISECONDS: u64 = 5000;
 const GOODBYE_MAX: Duration = Duration::from_secs(1);
 
-/// Runs until told to leave, or until nobody takes what is found.
+/// Runs discovery until `leaving` is set or the receiver of `found` is dropped.
 pub(super) async fn run(
     own: Announcement,
     mut addresses: watch::Receiver<Vec<SocketAddr>>,
@@ -84,7 +86,8 @@ pub(super) async fn run(
     }
 }
 
-/// Takes the port as the daemon does, and gives it back: the daemon itself says nothing when it gets none.
+/// Checks that the mDNS port can be bound in the way that the daemon binds it. The daemon itself does not report a
+/// failure to bind.
 pub(super) fn listen() -> io::Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
@@ -92,8 +95,8 @@ pub(super) fn listen() -> io::Result<()> {
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, MDNS_PORT)).into())
 }
 
-/// The first proxy for apt that is announced on the links of this machine and that `serves`. Blocks for `patience` at most,
-/// while `serves` does not.
+/// Returns the first apt proxy announced on the local network for which `serves` returns true. Blocks for at most
+/// `patience`, unless `serves` itself blocks.
 pub(super) fn proxy(patience: Duration, mut serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
     let (clock, daemon) = (Clock::system(), Daemon::new().ok()?);
     let events = daemon.0.browse(PROXIES).ok()?;
@@ -115,15 +118,16 @@ pub(super) fn proxy(patience: Duration, mut serves: impl FnMut(SocketAddr) -> bo
     None
 }
 
-/// Ends its thread when dropped.
+/// An mDNS daemon that stops its thread when dropped.
 struct Daemon(ServiceDaemon);
 
 impl Daemon {
-    /// One that speaks on the links of the site and announces nothing yet.
+    /// Creates a daemon on the site's interfaces, without announcing anything.
     fn new() -> Result<Self, Error> {
         let daemon = Self(ServiceDaemon::new()?);
         daemon.0.set_ip_check_interval(ADDRESSES_CHECKED_EVERY_SECONDS)?;
-        // The interface that is enabled last counts. Otherwise addresses of one link would be announced on another.
+        // Later rules override earlier ones. Enable only suitable interfaces, or addresses of one network would be
+        // announced on another.
         daemon.0.disable_interface(IfKind::All)?;
         let suitable = IfPredicate::new(|i| !i.is_loopback() && interfaces::leads_to_the_site(&i.name));
         daemon.0.enable_interface(IfKind::Predicate(suitable))?;
@@ -136,7 +140,7 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// Announces it, (again) with all addresses of this moment.
+    /// Announces this node with its current addresses, replacing any earlier announcement.
     fn announce(&self, own: &Announcement) -> Result<(), Error> {
         self.0.register(service(own, NODES, own.listen.port())?)?;
         match own.client_port {
@@ -145,7 +149,7 @@ impl Daemon {
         }
     }
 
-    /// Ends when the daemon does, when somebody tells it too much, or when nobody takes what is found.
+    /// Reports discovered nodes until the daemon stops, too many instances are announced, or `found` is closed.
     async fn browse(
         &self,
         own: &Announcement,
@@ -154,10 +158,10 @@ impl Daemon {
         neighbours: &Neighbours,
     ) {
         neighbours.lock().clear();
-        // The daemon asks for a host only as long as somebody can hear what comes of it.
+        // The daemon resolves a host name only while the receiver for the result exists, so keep the receivers.
         let mut asked_for = HashMap::new();
         let mut announce_at = None;
-        // The daemon tells what it knows already, then what is new.
+        // Each `browse` call first replays the daemon's cached results and then reports new ones.
         while let Ok(events) = self.0.browse(NODES) {
             let mut instances = 0_usize;
             let mut again = std::pin::pin!(sleep(LOOKED_AGAIN_AFTER));
@@ -169,7 +173,8 @@ impl Daemon {
                         announce_at = Some(Instant::now() + ANNOUNCED_AGAIN_AFTER);
                         continue;
                     }
-                    // An address that came before the last ones had been announced twice the daemon would never tell (mdns-sd 0.21).
+                    // Announce again, because mdns-sd 0.21 never announces an address that appears before the previous
+                    // ones were announced twice.
                     () = sleep_until(announce_at.unwrap_or_else(Instant::now)), if announce_at.is_some() => {
                         announce_at = None;
                         let _ = self.announce(own);
@@ -185,10 +190,10 @@ impl Daemon {
                             neighbours.lock().insert(service.fullname.clone(), neighbour);
                         }
                         let candidates = candidates(own, &service);
-                        // The daemon is content with some of the addresses; one that is lost with a packet, or held back since
-                        // it has just been told to others, it would never ask for.
+                        // The daemon stops querying once it has any address. It would never ask for one whose packet
+                        // was lost, or that the peer withheld because it had just sent it to other hosts.
                         let is_whole = candidates.is_empty() || candidates.iter().any(|c| c.address.is_ipv4());
-                        // A question that nobody has answered in time is asked once more.
+                        // Remove expired queries, so that an unanswered one can be repeated.
                         asked_for.retain(|_, addresses: &mut Receiver<_>| !addresses.is_disconnected());
                         if !is_whole
                             && asked_for.len() < INSTANCES_MAX
@@ -196,7 +201,7 @@ impl Daemon {
                             && let Ok(addresses) =
                                 self.0.resolve_hostname(&service.host, Some(HOST_ASKED_FOR_MILLISECONDS))
                         {
-                            // A new address comes as news of the service, too.
+                            // A newly resolved address also arrives as a `ServiceResolved` event.
                             asked_for.insert(service.host.clone(), addresses);
                         }
                         for candidate in candidates {
@@ -213,15 +218,16 @@ impl Daemon {
                     Ok(ServiceEvent::ServiceRemoved(_, name)) => {
                         neighbours.lock().remove(&name);
                         instances = instances.saturating_sub(1);
-                        // It says nothing about the node: all are told of when this machine loses its link. But of an address
-                        // that comes back while it is being forgotten the daemon tells only when asked.
+                        // A removal does not mean that the node is down: all services are removed when this machine
+                        // loses its link. Browse again soon, because the daemon does not otherwise report an address
+                        // that returns while its record is expiring.
                         let soon = Instant::now() + AFTER_A_GOODBYE;
                         if again.deadline() > soon {
                             again.as_mut().reset(soon);
                         }
                     }
                     Ok(_) => {}
-                    // We have been too slow, or the daemon is gone; the next question tells.
+                    // This task was too slow or the daemon has stopped. The next `browse` call shows which.
                     Err(_) => break,
                 }
             }
@@ -229,7 +235,7 @@ impl Daemon {
     }
 
     async fn leave(self) {
-        // It says goodbye for what is registered before it ends.
+        // The daemon sends goodbye packets for its registered services before it stops.
         if let Ok(ended) = self.0.shutdown() {
             let _ = timeout(GOODBYE_MAX, ended.recv_async()).await;
         }
@@ -242,8 +248,8 @@ impl Drop for Daemon {
     }
 }
 
-/// Instance and host are named by the node's id: a host name is not unique on every LAN, and who has the name of another is
-/// found at its address.
+/// Builds the service record. The instance and the host are named after the node ID, because host names are not unique
+/// on every LAN, and a duplicate would resolve to the wrong address.
 fn service(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
     let (id, site) = (own.node.to_string(), own.site.to_string());
     let host = format!("{id}.local.");
@@ -261,7 +267,8 @@ fn service(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo, Err
     Ok(service)
 }
 
-/// Returns the addresses of a node that was heard of, link-local ones last; nothing when it is this one or of another site.
+/// Returns the addresses of an announced node, link-local ones last. The result is empty for this node itself and for
+/// nodes of other sites.
 fn candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candidate> {
     let fact = |name| service.get_property_val_str(name);
     let peer = fact("id").and_then(node_id);
@@ -275,7 +282,7 @@ fn candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candidate> {
     addresses(service).into_iter().map(|address| Candidate { address, peer, how: How::Mdns }).collect()
 }
 
-/// The announced node, if it is of another site.
+/// Returns the announced node if it belongs to another site.
 fn neighbour(own: &Announcement, service: &ResolvedService) -> Option<Neighbour> {
     let fact = |name| service.get_property_val_str(name);
     let (site, own) = (fact("site")?, own.site.to_string());
@@ -289,13 +296,14 @@ fn neighbour(own: &Announcement, service: &ResolvedService) -> Option<Neighbour>
 fn addresses(service: &ResolvedService) -> Vec<SocketAddr> {
     let mut addresses: Vec<SocketAddr> =
         service.addresses.iter().filter_map(|ip| reachable(ip, service.port)).collect();
-    // The same each time, although they come from a set.
+    // The addresses come from a set, so sort them to get a stable order.
     addresses.sort_by_key(|address| (is_link_local(address), *address));
     addresses.truncate(ADDRESSES_MAX);
     addresses
 }
 
-/// Link-local IPv6 addresses mean something only with the link on which they were heard.
+/// Returns the socket address for `ip`, or `None` if it cannot be dialled. A link-local IPv6 address gets the scope of
+/// the interface on which it was received.
 fn reachable(ip: &ScopedIp, port: u16) -> Option<SocketAddr> {
     let address = match ip {
         _ if port == 0 => None,
@@ -319,7 +327,7 @@ fn is_link_local(address: &SocketAddr) -> bool {
     }
 }
 
-/// As it is shown: 32 hexadecimal digits.
+/// Parses a node ID from its display form of 32 hexadecimal digits.
 fn node_id(text: &str) -> Option<NodeId> {
     let is_hex = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
     let number = u128::from_str_radix(text, 16).ok().filter(|_| is_hex)?;
@@ -345,7 +353,7 @@ mod tests {
         }
     }
 
-    /// An announcement, with addresses as they come.
+    /// Returns a resolved service for an announcement. Each address is given with its interface name and index.
     fn heard(of: Announcement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
         let mut service = service(&of, NODES, of.listen.port()).unwrap().as_resolved_service();
         let scoped =

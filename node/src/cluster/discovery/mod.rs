@@ -1,5 +1,5 @@
-//! Addresses of possible nodes: from multicast DNS, from the configuration, and from earlier runs. Each of them
-//! is a hint and proves nothing; who is somebody is said by certificates, and who is gone by the members themselves.
+//! Finds the addresses of possible nodes through multicast DNS, configured seeds and earlier runs. An address is only a
+//! hint: certificates establish identity, and the membership protocol decides which nodes are down.
 
 mod interfaces;
 mod mdns;
@@ -25,45 +25,45 @@ use crate::os::tasks;
 pub use interfaces::own_addresses;
 use remembered::Met;
 
-/// Candidates that wait to be taken. While nobody takes them nothing is lost: whoever finds more waits.
+/// The capacity of the candidate queue. When it is full, the discovery tasks wait, so no candidate is lost.
 const WAITING_MAX: usize = 256;
 
-/// How soon a new address of this machine is noticed.
+/// The interval at which this machine's addresses are checked for changes.
 const ADDRESSES_EVERY: Duration = Duration::from_secs(2);
 
-/// The announcement of this node. None of it is secret.
+/// The details that this node announces. None of them are secret.
 #[derive(Debug, Clone)]
 pub struct Announcement {
-    /// As people call it.
+    /// The node's display name.
     pub name: String,
     pub node: NodeId,
     pub site: SiteId,
-    /// The address for peers; an unspecified one means all of this machine's.
+    /// The address for peers. An unspecified address means all addresses of this machine.
     pub listen: SocketAddr,
-    /// The port for clients that look for a proxy themselves; `None`: they are not to find this node.
+    /// The port announced for proxy auto-detection, or `None` to hide this node from clients.
     pub client_port: Option<u16>,
 }
 
-/// The places to look for others.
+/// The discovery methods to use.
 #[derive(Debug, Clone, Default)]
 pub struct Wanted {
     pub mdns: bool,
-    /// `HOST:PORT` each, as [`crate::config::Site`] has them.
+    /// The seeds as `HOST:PORT`, as in [`crate::config::Site`].
     pub seeds: Vec<String>,
-    /// Keeps what was good for the next start; in a folder that is there.
+    /// The file that keeps peer addresses across restarts. Its directory must exist.
     pub remembered_file: PathBuf,
 }
 
-/// Somebody may be at `address`.
+/// An address at which a node may be reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
     pub address: SocketAddr,
-    /// The node that is said to be there.
+    /// The node that is reported to be at the address.
     pub peer: Option<NodeId>,
     pub how: How,
 }
 
-/// The source of an address.
+/// The discovery method that found an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum How {
     Mdns,
@@ -71,18 +71,18 @@ pub enum How {
     Remembered,
 }
 
-/// A node of another site on the same links.
+/// A node of another site on the local network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Neighbour {
     pub site: String,
-    /// Its address where it tells no name.
+    /// The node's name, or its address if it announces no name.
     pub name: String,
 }
 
-/// By what they are called in multicast DNS.
+/// The nodes of other sites, keyed by their mDNS instance name.
 type Neighbours = Arc<Mutex<BTreeMap<String, Neighbour>>>;
 
-/// The search; it ends when this is dropped, or nobody takes what it finds.
+/// The running discovery tasks. Discovery stops when this value or the receiver of the candidates is dropped.
 #[derive(Debug)]
 pub struct Discovery {
     met: watch::Sender<Met>,
@@ -94,8 +94,8 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// Begins to look, and to announce this node where `wanted.mdns` says so. What is found comes more than once, and a node
-    /// under each of its addresses. Needs a runtime.
+    /// Starts discovery, and announces this node if `wanted.mdns` is set. The receiver yields each address of a node
+    /// separately and can yield the same address repeatedly. Requires a Tokio runtime.
     pub fn start(announcement: Announcement, wanted: Wanted) -> (Self, mpsc::Receiver<Candidate>) {
         let (found, candidates) = mpsc::channel(WAITING_MAX);
         let (met, told) = watch::channel(Met::default());
@@ -113,22 +113,23 @@ impl Discovery {
         (Self { met, addresses, leaving, neighbours, mdns, tasks }, candidates)
     }
 
-    /// The nodes of other sites that announce themselves here now.
+    /// Returns the nodes of other sites that are currently announced on the local network.
     pub fn neighbours(&self) -> Vec<Neighbour> {
         self.neighbours.lock().values().cloned().collect()
     }
 
-    /// At these addresses members answer now, and these belonged to some that have `left`: the next start tries them.
+    /// Saves addresses to try after the next start. `good` has those of connected members, and `left` has those of
+    /// members that announced their shutdown.
     pub fn remember(&self, good: Vec<SocketAddr>, left: Vec<SocketAddr>) {
         self.met.send_replace(Met { good, left });
     }
 
-    /// The addresses at which others reach this node, best first, as they change. Link-local ones are not among them.
+    /// Returns a watch on the addresses at which other nodes can reach this node, best first, without link-local ones.
     pub fn addresses(&self) -> watch::Receiver<Vec<SocketAddr>> {
         self.addresses.clone()
     }
 
-    /// Takes back what was announced, so that nobody comes in vain; takes a second at most.
+    /// Withdraws the mDNS announcement, so that others stop trying to connect. Takes at most one second.
     pub async fn leave(mut self) {
         self.leaving.send_replace(true);
         if let Some(mdns) = self.mdns.take() {
@@ -143,21 +144,23 @@ impl Drop for Discovery {
     }
 }
 
-/// Finds a node for a program that is none itself: the first address for clients that is announced on this machine's links and that
-/// `serves`. Blocks for `patience` at most, while `serves` does not.
+/// Finds a node on behalf of a client. Returns the first proxy address announced on the local network for which
+/// `serves` returns true. Blocks for at most `patience`, unless `serves` itself blocks.
 pub fn proxy(patience: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
     mdns::proxy(patience, serves)
 }
 
-/// Can multicast DNS be heard here? Several programs can share its port, unless one of them wants it for itself.
+/// Checks that the multicast DNS port is available. Several programs can share the port unless one binds it
+/// exclusively.
 ///
 /// # Errors
-/// The port is in use, or there is no UDP.
+///
+/// Fails if the port is bound exclusively or UDP is not available.
 pub fn listen_for_multicast_dns() -> std::io::Result<()> {
     mdns::listen()
 }
 
-/// The links of this machine on which other nodes are looked for.
+/// Returns the names of the interfaces on which this node looks for other nodes.
 pub fn links() -> Vec<String> {
     interfaces::links()
 }

@@ -1,4 +1,5 @@
-//! Addresses at which members of the site answered once: a file, for a start where multicast does not reach and no seed is up.
+//! Keeps the addresses of members in a file, so that a restarted node finds its site even without multicast or a
+//! running seed.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -9,24 +10,25 @@ use tokio::sync::{mpsc, watch};
 use super::{Candidate, How};
 use crate::os::tasks;
 
-/// Stands behind the address of a node that has said goodbye: it is looked for all the same, and not missed.
+/// The suffix for the address of a node that announced its shutdown. Such a node is still dialled, but is not reported
+/// as missing.
 const LEFT: &str = " left";
 
-/// Addresses of members.
+/// The current and former addresses of members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Met {
-    /// They answer there now.
+    /// The addresses of connected members.
     pub(super) good: Vec<SocketAddr>,
-    /// They were there, and have said goodbye.
+    /// The addresses of members that announced their shutdown.
     pub(super) left: Vec<SocketAddr>,
 }
 
-/// Addresses in the file.
+/// The maximum number of addresses in the file.
 const MAX: usize = 64;
-/// Bytes that are read of a file; one of 64 addresses is much shorter.
+/// The maximum number of bytes read from the file. A file with 64 addresses is much smaller.
 const FILE_MAX: u64 = 64 * 1024;
 
-/// Tells what an earlier run has left, then keeps what is found to be good, until nobody listens.
+/// Reports the addresses saved by an earlier run, then keeps the file up to date until the sender of `met` is dropped.
 pub(super) async fn run(file: PathBuf, mut met: watch::Receiver<Met>, found: mpsc::Sender<Candidate>) {
     let from = file.clone();
     let mut known = tasks::blocking("load peers", move || load(&from)).await.unwrap_or_default();
@@ -48,10 +50,11 @@ pub(super) async fn run(file: PathBuf, mut met: watch::Receiver<Met>, found: mps
     }
 }
 
-/// An address, and whether who was there has left.
+/// An address, and whether its node announced its shutdown.
 type Known = (SocketAddr, bool);
 
-/// Those that are good now, then those that were; what is at the end is forgotten. An order that says nothing new stays.
+/// Puts the currently good addresses before the older ones, and drops the oldest beyond `MAX`. The order is left
+/// unchanged if no address is new.
 fn merge(Met { good, left }: &Met, known: &[Known]) -> Vec<Known> {
     let good = &good[..good.len().min(MAX)];
     let has_left = |address: &SocketAddr, before: bool| !good.contains(address) && (before || left.contains(address));
@@ -68,7 +71,7 @@ fn merge(Met { good, left }: &Met, known: &[Known]) -> Vec<Known> {
     merged
 }
 
-/// A file that is not there or not ours has no addresses.
+/// Reads the saved addresses. A missing file yields none, and invalid lines are skipped.
 fn load(file: &Path) -> Vec<Known> {
     let mut text = Vec::new();
     if let Ok(file) = std::fs::File::open(file) {
@@ -78,7 +81,7 @@ fn load(file: &Path) -> Vec<Known> {
     String::from_utf8_lossy(&text).lines().filter_map(address).take(MAX).collect()
 }
 
-/// Whole or not at all.
+/// Replaces the file atomically.
 fn save(file: &Path, addresses: &[Known]) -> io::Result<()> {
     let line = |(address, has_left): &Known| format!("{address}{}\n", if *has_left { LEFT } else { "" });
     let text: String = addresses.iter().map(line).collect();
@@ -137,7 +140,7 @@ mod tests {
         let (found, _heard) = mpsc::channel(1);
         tell.send_replace(Met { good: good.clone(), left: vec![] });
         let kept = tasks::spawn("remembered", run(file.clone(), told, found));
-        // The latest addresses are written before the end.
+        // The task saves the latest addresses before it ends.
         drop(tell);
         kept.await.unwrap();
         let (_tell, told) = watch::channel(Met::default());

@@ -1,4 +1,4 @@
-//! Nodes that the configuration names, for where multicast does not reach.
+//! Resolves the configured seed nodes, for networks that multicast does not cross.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,16 +9,18 @@ use super::{Candidate, How};
 use crate::config::units;
 use crate::os::net;
 
-/// A name may get another address, and a node that was down may be back.
+/// The interval at which a seed is resolved and reported again, because its address can change and a failed node can
+/// return.
 const RESOLVED_EVERY: Duration = Duration::from_secs(30);
 const RESOLVING_MAX: Duration = Duration::from_secs(10);
-/// Addresses of one name.
+/// The maximum number of addresses used for one host name.
 const ADDRESSES_MAX: usize = 16;
 
-/// Tells the addresses of one seed, again and again, until nobody listens. One that does not resolve is logged once.
+/// Periodically reports the addresses of one seed until `found` is closed. A resolution failure is logged once per
+/// outage.
 pub(super) async fn run(seed: String, own_port: u16, found: mpsc::Sender<Candidate>) {
     let Some((host, port)) = units::seed(&seed) else {
-        // The configuration has none such.
+        // This should not happen, because seeds are validated when the configuration is loaded.
         tracing::warn!(seed, "is no host and port");
         return;
     };
@@ -34,7 +36,7 @@ pub(super) async fn run(seed: String, own_port: u16, found: mpsc::Sender<Candida
         }
         resolves = !addresses.is_empty();
         for address in addresses {
-            // All nodes of a site may have the same list.
+            // Skip this node's own address, because all nodes of a site can share one seed list.
             let is_own = address.port() == own_port && net::is_local(address.ip());
             let candidate = Candidate { address, peer: None, how: How::Seed };
             if !is_own && found.send(candidate).await.is_err() {

@@ -1,10 +1,10 @@
-//! Helpers for the tests of all parts.
+//! Shared helpers for the discovery tests.
 
 use std::net::IpAddr;
 
 use if_addrs::{IfAddr, IfOperStatus, Ifv4Addr, Ifv6Addr, Interface};
 
-/// An interface that is up, with one of its addresses.
+/// Returns an active interface with one address.
 pub(super) fn interface(name: &str, index: u32, ip: &str) -> Interface {
     let addr = match ip.parse().unwrap() {
         IpAddr::V4(ip) => {

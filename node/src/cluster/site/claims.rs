@@ -1,4 +1,4 @@
-//! Claims: which node does something for the whole site, such as fetching an object or asking upstream whether the stored one is current.
+//! Leases that decide which node downloads or revalidates an object on behalf of the whole site.
 
 use std::time::Duration;
 
@@ -8,38 +8,41 @@ use tokio::sync::oneshot;
 use super::{Site, State, of};
 use crate::content::KeyHash;
 
-/// A claim is answered within 400 ms (see [`Input::Claim`]). Should it not be, a download does not wait.
+/// Timeout for a lease request, after which the download proceeds anyway. The state machine normally responds within
+/// 400 ms (see [`Input::Claim`]).
 const CLAIM_PATIENCE: Duration = Duration::from_millis(500);
 
-/// The same for a node that has just started.
+/// Timeout for a lease request on a node that has just started and may still be connecting to its peers.
 const CLAIM_PATIENCE_YOUNG: Duration = Duration::from_millis(1_600);
 
-/// As [`CLAIM_PATIENCE`], for [`Input::Confirm`], within which somebody else asks upstream.
+/// The equivalent of [`CLAIM_PATIENCE`] for [`Input::Confirm`]. It includes the time that another node needs to
+/// revalidate.
 const CONFIRM_PATIENCE: Duration = Duration::from_millis(5_300);
 
-/// The node that fetches something from upstream.
+/// The result of a request for a download lease.
 #[derive(Debug)]
 pub enum Claimed {
-    /// This node.
+    /// This node downloads the object from upstream.
     Granted(Grant),
-    /// Another one, which has it or is getting it.
+    /// This node reads from the given peer, which has the object or is downloading it.
     Follow(NodeId),
 }
 
-/// The node that asks upstream whether something is current.
+/// The result of a freshness query.
 #[derive(Debug)]
 pub enum Confirmation {
-    /// This node.
+    /// This node must revalidate with upstream.
     Ask(Asking),
-    /// Somebody did, so long ago at most, and upstream had this version.
+    /// The node `by` revalidated the key at most `age` ago, and upstream reported `version`.
     Known { version: Version, age: Duration, by: NodeId },
 }
 
-/// Upstream's version, its greatest possible age, and the node that has heard it.
+/// A revalidation result: upstream's version, its maximum age, and the node that revalidated.
 pub(super) type Known = (Version, Duration, NodeId);
 
 impl Site {
-    /// Asks the site who fetches this from upstream. `broken` is the node from which reading it has failed. Answered in a fraction of a second.
+    /// Requests a download lease for `key`. `broken` is a source that has just failed. Normally completes in a fraction
+    /// of a second.
     pub async fn claim(&self, key: &KeyHash, broken: Option<NodeId>) -> Claimed {
         let key = of(key);
         let (answer, answered) = oneshot::channel();
@@ -53,7 +56,7 @@ impl Site {
         }
     }
 
-    /// Has upstream been asked about this within `age`, by anybody in the site, or is somebody asking?
+    /// Checks whether any node has revalidated `key` within `age`, waiting for a revalidation that is in progress.
     pub async fn confirm(&self, key: &KeyHash, age: Duration) -> Confirmation {
         let key = of(key);
         let ask = || Confirmation::Ask(Asking { site: self.clone(), key, version: None, since: self.0.now() });
@@ -84,21 +87,21 @@ impl State {
     }
 }
 
-/// The permission to fetch something from upstream for the whole site. Dropping it says that the download is over.
+/// The lease to download an object from upstream for the whole site. Dropping it reports the end of the download.
 #[derive(Debug)]
 pub struct Grant {
     site: Site,
     key: Key,
     stored: bool,
-    /// When the site last heard that it goes on.
+    /// When progress was last reported.
     reported_at: Instant,
 }
 
 impl Grant {
-    /// Others who wait for the download learn so now and then that it goes on.
+    /// The minimum interval between progress reports, which keep the lease alive for waiting nodes.
     const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
-    /// The download has got on.
+    /// Records that the download has made progress.
     pub fn progressed(&mut self) {
         let now = self.site.0.now();
         if now.since(self.reported_at) >= Self::PROGRESS_EVERY {
@@ -107,7 +110,7 @@ impl Grant {
         }
     }
 
-    /// The store has it now.
+    /// Releases the lease and reports that the object is now in the cache.
     pub fn stored(mut self) {
         self.stored = true;
     }
@@ -119,7 +122,7 @@ impl Drop for Grant {
     }
 }
 
-/// The duty to ask upstream for the whole site. Dropping it tells the others what came of it.
+/// The lease to revalidate a key for the whole site. Dropping it reports the result to the other nodes.
 #[derive(Debug)]
 pub struct Asking {
     site: Site,
@@ -129,7 +132,7 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Upstream has this version.
+    /// Releases the lease and reports the version that upstream returned.
     pub fn learned(mut self, version: Version) {
         self.version = Some(version);
     }

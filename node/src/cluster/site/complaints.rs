@@ -1,4 +1,4 @@
-//! Complaints about other nodes in the log: once an hour for each cause, however often it happens.
+//! Rate-limits log messages about other nodes to one per cause per hour.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,18 +7,18 @@ use imirror_protocol::{NodeId, Why};
 
 use super::Inner;
 
-/// Upper bound for the nodes whose complaints are remembered.
+/// The maximum number of causes tracked at the same time. Further causes are not logged.
 const COMPLAINTS_MAX: usize = 256;
 
-/// The same is complained of again after this.
+/// The minimum interval between log messages for the same cause.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Complaint {
-    /// Somebody of another site wanted in. Who that is makes no difference: a machine may come from each of its addresses, and where sites are
-    /// neighbours there are many.
+    /// A node of another site tried to connect. All such nodes count as one cause, because a machine can connect from
+    /// several addresses and a neighbouring site can have many nodes.
     Stranger,
-    /// This node was sent to another site.
+    /// This node dialled a node of another site.
     OtherSite,
     Peer(NodeId, Why),
     NoUdp(SocketAddr),
@@ -26,7 +26,7 @@ pub(super) enum Complaint {
 }
 
 impl Inner {
-    /// Logs something about somebody, unless that was done a short while ago.
+    /// Calls `log` unless the same complaint was logged within `COMPLAIN_EVERY`.
     pub(super) fn complain(&self, complaint: Complaint, log: impl FnOnce()) {
         let now = tokio::time::Instant::now();
         let mut complaints = self.complaints.lock();

@@ -1,4 +1,4 @@
-//! How connections with other nodes come about and end, and where this node and the others can be found.
+//! Dials and accepts connections to other nodes, and tracks the addresses of this node and its peers.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,19 +18,19 @@ use crate::cluster::endpoint::canonical;
 use crate::cluster::links::{self, Event, Link, Newcomer, Request};
 use crate::os::tasks;
 
-/// Handshakes under way at the same time; who comes meanwhile is turned away and tries again.
+/// The maximum number of concurrent incoming handshakes. Further peers are refused and retry later.
 pub(super) const HANDSHAKES_MAX: usize = 64;
 
-/// With so many under way, who comes has to show first that its address is its own.
+/// Above this number of concurrent handshakes, a new peer must first validate its address with a QUIC retry.
 const HANDSHAKES_TRUSTED: usize = 16;
 
-/// For a TCP connection to where nobody answers by UDP.
+/// Timeout for the TCP probe of an address that does not respond over UDP.
 const TCP_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Members whose addresses are known after they have gone.
+/// The maximum number of members whose last address is remembered.
 const MET_MAX: usize = 1024;
 
-/// How often the node looks how it does.
+/// The interval at which the node reports its load to the state machine.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 impl Site {
@@ -53,7 +53,7 @@ impl Site {
         }
     }
 
-    /// Logs that a firewall lets clients through, but no packet of nodes, where a node answers only the former.
+    /// Logs a firewall warning if `address`, which did not respond over UDP, accepts TCP connections.
     async fn look_for_a_firewall(&self, address: SocketAddr) {
         let connecting = tokio::time::timeout(TCP_PATIENCE, tokio::net::TcpStream::connect(address));
         if matches!(connecting.await, Ok(Ok(_))) {
@@ -86,7 +86,7 @@ impl Site {
                         drop(place);
                         site.0.counters.handshakes_refused.fetch_add(1, Ordering::Relaxed);
                         if !links::is_of_another_site(&error) {
-                            // It has gone again, or the network is bad: nothing is wrong with its token.
+                            // The peer went away or the network is unreliable. This does not indicate a wrong token.
                             return tracing::debug!(%address, "a connection came to nothing: {error:#}");
                         }
                         site.0.complain(Complaint::Stranger, || {
@@ -98,7 +98,7 @@ impl Site {
         }
     }
 
-    /// For as long as the connection lasts.
+    /// Registers a connection and runs it until it closes.
     async fn talk(&self, newcomer: Newcomer, address: SocketAddr, dialled: bool) {
         let peer = newcomer.peer;
         self.0.noise.met(canonical(address));
@@ -134,7 +134,7 @@ impl Site {
         }
     }
 
-    /// Tells the state machine how this node does, where it is, and where others may be; as long as the node runs.
+    /// Reports this node's load, its address changes and discovered addresses to the state machine while the node runs.
     pub(super) async fn look_around(
         self,
         host: Arc<dyn Host>,
@@ -168,7 +168,7 @@ impl Site {
         }
     }
 
-    /// Connections by an address that this node has no more lead nowhere: it would take a while to find that out.
+    /// Closes the connections that use a local address which no longer exists, instead of waiting for them to time out.
     fn give_up_links<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
         let gone: Vec<IpAddr> = gone.map(SocketAddr::ip).collect();
         let is_gone = |link: &Link| link.local_ip().is_some_and(|ip| gone.contains(&ip));
@@ -176,7 +176,7 @@ impl Site {
         links.iter().for_each(Link::give_up);
     }
 
-    /// Saves the present addresses of the others: they are tried first after the next start.
+    /// Saves the peers' current addresses, which are tried first after the next start.
     fn remember(&self) {
         let members = self.0.state().cluster.status().members;
         let good: BTreeMap<NodeId, SocketAddr> = (members.iter().filter(|member| member.connected))

@@ -1,4 +1,4 @@
-//! Demand of clients, counted for the whole site: objects, so that there are enough copies, and packages by their names.
+//! Counts client requests for the site: by object, to decide on replication, and by package name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,27 +9,27 @@ use imirror_protocol::{Input, Key, REQUEST};
 use super::{Inner, Site, of};
 use crate::content::KeyHash;
 
-/// Requests of clients that wait to be counted; further ones are not.
+/// The maximum number of tallies waiting to be reported. Requests for further objects are not counted.
 const REQUESTS_MAX: usize = 16 * 1024;
 
-/// Names of packages whose demand is remembered over a restart.
+/// The maximum number of package names whose request counts survive a restart.
 const NAMES_KEPT_MAX: usize = 4096;
 
-/// A package by its name, with its architecture.
+/// The popularity of a package, identified by its name and architecture.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Popular {
     pub name: String,
-    /// Requests in the whole site, of which those of a month ago count half.
+    /// The number of requests in the whole site, decayed with a half-life of one month.
     pub demand: f64,
-    /// Nodes that have what was asked for last under that name at this one.
+    /// The number of nodes that have the object most recently requested from this node under this name.
     pub copies: usize,
 }
 
-/// How often something has been asked for since that was last reported.
+/// The number of requests for one object since the last report to the state machine.
 #[derive(Debug)]
 pub struct Tally {
     key: Key,
-    /// The name, if it is a package.
+    /// The package name, if the object is a package.
     name: Option<Arc<str>>,
     times: AtomicU32,
 }
@@ -41,7 +41,8 @@ impl Tally {
 }
 
 impl Site {
-    /// A client has asked for this. Costs next to nothing, least of all when it has been asked for a moment ago.
+    /// Counts a client request. This is cheap, and is a single atomic increment if the tally is already waiting to be
+    /// reported.
     pub fn requested(&self, tally: &Arc<Tally>) {
         if tally.times.fetch_add(1, Ordering::Relaxed) > 0 {
             return;
@@ -54,7 +55,7 @@ impl Site {
         }
     }
 
-    /// The packages most asked for in the site by their names, most first.
+    /// Returns the most requested packages in the site, in descending order.
     pub fn popular(&self, count: usize) -> Vec<Popular> {
         let latest = self.0.latest();
         let state = self.0.state();
@@ -67,19 +68,20 @@ impl Site {
         popular.collect()
     }
 
-    /// The demand for packages of a name, as of [`Self::popular`]; `None`: nobody asks for it.
+    /// Returns the demand for the package `name`, as in [`Self::popular`], or `None` if it is not among the requested
+    /// packages.
     pub fn demand(&self, name: &str) -> Option<f64> {
         let found = self.popular(NAMES_KEPT_MAX).into_iter().find(|popular| popular.name == name);
         found.map(|popular| popular.demand)
     }
 
-    /// Returns the demand for names that this node needs after its next start, see [`Self::recall_names`].
+    /// Returns this node's request counts by package name, to be restored after a restart with [`Self::recall_names`].
     pub fn own_names(&self) -> Vec<(String, u32)> {
         self.count_requests();
         self.0.state().cluster.own_names(NAMES_KEPT_MAX)
     }
 
-    /// Takes over the counts of an earlier run.
+    /// Restores the request counts of an earlier run.
     pub fn recall_names(&self, names: Vec<(String, u32)>) {
         for (name, amount) in names.into_iter().take(NAMES_KEPT_MAX) {
             self.0.feed(Input::RequestedName { name, amount });

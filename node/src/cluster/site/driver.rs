@@ -1,4 +1,4 @@
-//! Drives the protocol's state machine: what happens is fed to it, what it wants done is done.
+//! Drives the protocol state machine: feeds it events and carries out its outputs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use super::{Forgotten, Host, Inner, Order, Site, State};
 use crate::content::KeyHash;
 use crate::os::tasks;
 
-/// Nodes that are remembered to have said goodbye.
+/// The maximum number of nodes remembered as having announced their shutdown.
 const LEFT_MAX: usize = 1024;
 
-/// Work that takes its time. The state machine bounds how much of it is under way at once.
+/// Slow work that runs in its own task. The state machine limits how much of it runs concurrently.
 pub(super) enum Errand {
     Dial(SocketAddr),
     Copy { key: Key, from: NodeId },
@@ -68,7 +68,7 @@ impl Site {
 }
 
 impl Inner {
-    /// Tells the state machine something, and does what it wants done.
+    /// Passes `input` to the state machine and carries out the resulting outputs.
     pub(super) fn feed(&self, input: Input) {
         let mut state = self.state();
         state.cluster.handle(self.now(), input);
@@ -76,7 +76,7 @@ impl Inner {
             self.carry_out(&mut state, output);
         }
         let deadline = state.cluster.poll_deadline();
-        // `None` is never, and a reason to look, too.
+        // Also wake the driver if there is no deadline, so that it exits after the node has left the site.
         if deadline.is_none() || deadline < state.planned {
             state.planned = deadline;
             self.sooner.notify_one();

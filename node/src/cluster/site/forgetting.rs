@@ -1,4 +1,4 @@
-//! Orders to forget that go to all nodes of the site, see `imirror_protocol::message::Forget`.
+//! Site-wide purges. See `imirror_protocol::message::Forget`.
 
 use std::time::Duration;
 
@@ -10,42 +10,43 @@ use super::{Site, halves, of};
 use crate::content::KeyHash;
 use crate::os::entropy;
 
-/// [`Input::Forget`] is answered within 5 s. Should it not be, nobody waits.
+/// Timeout for the result of a purge. The state machine normally responds to [`Input::Forget`] within 5 s.
 const FORGET_PATIENCE: Duration = Duration::from_millis(5_300);
 
-/// Another node's order to forget.
+/// A purge issued by another node.
 #[derive(Debug, Clone)]
 pub struct Order {
     pub what: What,
     pub cause: Cause,
-    /// How long ago it was wanted: what upstream has confirmed since then stays.
+    /// The time since the purge was issued. Objects revalidated since then are kept.
     pub age: Duration,
 }
 
-/// The results of an order at the other nodes.
+/// The combined result of a purge on the other nodes.
 #[derive(Debug, Default)]
 pub struct Forgotten {
     pub objects: u64,
-    /// That had any.
+    /// The number of nodes that removed at least one object.
     pub nodes: u32,
-    /// That have not answered.
+    /// The nodes that did not respond.
     pub silent: Vec<NodeId>,
 }
 
 impl Site {
-    /// All others are to forget something, which this node has forgotten; what came of it, after some seconds at most.
+    /// Sends a purge that this node has already applied to all other nodes, and waits a few seconds at most for the
+    /// result.
     pub async fn forget(&self, what: What, cause: Cause) -> Forgotten {
         let (answer, answered) = oneshot::channel();
         let [id, _] = halves(entropy::random_bytes());
         self.0.state().orders.insert(id, answer);
         self.0.feed(Input::Forget { id, what, cause, answer: true });
-        // A node that is just leaving answers nothing.
+        // The timeout is needed because the state machine produces no output once this node has left the site.
         let answered = tokio::time::timeout(FORGET_PATIENCE, answered).await;
         self.0.state().orders.remove(&id);
         answered.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// All others are to forget what upstream has no more.
+    /// Tells all other nodes to purge an object that upstream no longer has.
     pub fn tell_gone(&self, what: What) {
         let [id, _] = halves(entropy::random_bytes());
         self.0.feed(Input::Forget { id, what, cause: Cause::Gone, answer: false });

@@ -1,4 +1,4 @@
-//! The site's requests to the node that it runs on.
+//! The interface through which the site calls the rest of the node.
 
 use futures_util::future::BoxFuture;
 use imirror_protocol::NodeId;
@@ -7,20 +7,20 @@ use super::Order;
 use crate::cluster::links::PeerStream;
 use crate::content::KeyHash;
 
-/// The node as the site needs it.
+/// The operations that the site needs from the local node.
 pub trait Host: Send + Sync + 'static {
-    /// Answers a peer's request.
+    /// Serves a peer's request for an object.
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()>;
-    /// Reads an object from a peer into the store; says whether it is there now.
+    /// Copies an object from a peer into the cache. Returns whether the object is now cached.
     fn copy(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool>;
-    /// Forgets something as another node wants it; says how many objects went.
+    /// Applies a purge from another node. Returns the number of removed objects.
     fn forget(&self, order: Order) -> BoxFuture<'static, u64>;
-    /// How this node does.
+    /// Returns this node's current load and cache usage.
     fn load(&self) -> Load;
-    /// So many nodes, this one always among them, download from upstream: it takes that part of the limit. Says whether it does
-    /// download; not where there is no limit.
+    /// Sets this node's share of the upstream bandwidth limit, given the number of `nodes` that share it, including
+    /// this one. Returns whether this node is downloading, or false if there is no limit.
     fn share_uplink(&self, nodes: usize) -> bool;
-    /// Returns a report for people at another node, see [`super::Site::ask_report`]; nothing if the question makes no sense.
+    /// Returns the report that a peer requested with [`super::Site::ask_report`], or `None` if the query is invalid.
     fn report(&self, question: String) -> BoxFuture<'static, Option<String>>;
 }
 

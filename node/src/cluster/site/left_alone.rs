@@ -1,4 +1,4 @@
-//! Upstreams that none of the site's nodes asks for a while, because one of them was told that the site has asked too often.
+//! Site-wide backoff from an upstream that has rate-limited one of the nodes.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use super::{Site, of};
 use crate::content::KeyHash;
 
 impl Site {
-    /// An upstream wants to be left alone for so long. All nodes give it the same name.
+    /// Makes all nodes back off from `upstream` for `time`. All nodes must use the same key for the same upstream.
     pub fn leave_alone(&self, upstream: &KeyHash, time: Duration) {
         self.0.feed(Input::LeaveAlone { upstream: of(upstream), time });
     }
 
-    /// For how long yet; zero for all others.
+    /// Returns the remaining backoff time for `upstream`, or zero if there is none.
     pub fn left_alone(&self, upstream: &KeyHash) -> Duration {
         self.0.state().cluster.left_alone(of(upstream))
     }

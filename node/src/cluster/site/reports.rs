@@ -1,5 +1,5 @@
-//! Reports that nodes ask each other for, to show them to people: a few words name one, and a text answers to the end of the stream. What the words
-//! mean is the host's business.
+//! Reports that one node requests from another to show to a user. The request is a text query, and the response is text
+//! that runs to the end of the stream. The `Host` interprets the query.
 
 use std::io;
 use std::time::Duration;
@@ -11,17 +11,18 @@ use tokio::time::timeout;
 use super::{Host, Site};
 use crate::cluster::links::{PeerStream, Request};
 
-/// Bytes of a question; earlier versions read 64.
+/// The maximum size of a query, in bytes. Earlier versions read only 64 bytes.
 const QUESTION_MAX: u64 = 1024 * 1024;
 
-/// Bytes of an answer; one that is longer counts as none.
+/// The maximum size of a response, in bytes. A longer response is discarded.
 const ANSWER_MAX: u64 = 1024 * 1024;
 
-/// For a peer to take an answer, or to end its question.
+/// Timeout for reading a peer's query, and for writing the response.
 const STALL: Duration = Duration::from_secs(2);
 
 impl Site {
-    /// Asks a peer for a report; nothing if it does not answer within this time, or is of an earlier version.
+    /// Requests a report from `peer`. Returns `None` if the peer does not respond within `patience` or does not support
+    /// the query.
     pub async fn ask_report(&self, peer: NodeId, question: &str, patience: Duration) -> Option<Vec<u8>> {
         let asked = async {
             let mut stream = self.open_stream(peer, Request::Report).await?;
@@ -36,7 +37,7 @@ impl Site {
     }
 }
 
-/// Answers one question of a peer; one that the host knows nothing of by nothing.
+/// Responds to one report query from a peer. The response is empty if the host does not recognise the query.
 pub(super) async fn answer(mut stream: PeerStream, host: &dyn Host) {
     let mut question = Vec::new();
     let mut asked = (&mut stream).take(QUESTION_MAX);

@@ -1,6 +1,6 @@
-//! Nodes on loopback that really talk to each other, and peers made by hand that do not talk as they should.
+//! Tests with real nodes on loopback, and with scripted peers that violate the protocol.
 //!
-//! Numbers in these tests are on the wire for ever: the first byte of a stream, and kinds of frames.
+//! The stream tags and frame kinds in these tests are part of the wire protocol and must never change.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -20,13 +20,14 @@ use tokio::runtime;
 use super::*;
 use crate::cluster::identity::SERVER_NAME;
 
-/// An event that comes at all comes within this.
+/// Timeout for any expected event.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 const CONTROL: u8 = 1;
 const REQUEST: u8 = 2;
 
-/// A host that answers each request with [`ANSWER`], and downloads all the time; it holds among how many it shares the uplink.
+/// A host that responds to every request with [`ANSWER`], always reports that it is downloading, and records how many
+/// nodes share the uplink.
 #[derive(Default)]
 struct Answering(Arc<AtomicUsize>);
 
@@ -70,7 +71,7 @@ struct Node {
 }
 
 impl Node {
-    /// A node that looks for others at `seeds` only.
+    /// Starts a node that finds peers only through `seeds`.
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let address = free_address();
@@ -85,7 +86,7 @@ impl Node {
         Self { site, address, sharers, _folder: folder }
     }
 
-    /// Returns the complaints in the log, and their times.
+    /// Returns the logged complaints with their times.
     fn complaints(&self) -> BTreeMap<Complaint, tokio::time::Instant> {
         self.site.0.complaints.lock().clone()
     }
@@ -95,7 +96,7 @@ impl Node {
         members.iter().any(|member| member.node == other.site.own() && member.connected)
     }
 
-    /// The connection with another node goes both ways.
+    /// Returns whether a request from this node to `other` gets the expected response.
     async fn is_answered_by(&self, other: &Self) -> bool {
         let Ok(mut stream) = self.site.stream(other.site.own()).await else { return false };
         let mut answer = Vec::new();
@@ -103,19 +104,19 @@ impl Node {
     }
 }
 
-/// Someone with the key of a node who is none.
+/// A scripted peer that has a valid certificate but does not run the protocol.
 struct ByHand {
     node: NodeId,
     connection: Connection,
     control: SendStream,
-    /// The node's messages are not read, and neither refused.
+    /// The node's control stream, which is kept open but never read.
     _theirs: RecvStream,
     _endpoint: Endpoint,
     _folder: TempDir,
 }
 
 impl ByHand {
-    /// Connects, and is let in.
+    /// Connects to `node` and completes the handshake.
     async fn connect(token: &Token, node: &Node) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let identity = identity(folder.path(), token);
@@ -128,12 +129,12 @@ impl ByHand {
         Self { node: identity.node, connection, control, _theirs: theirs, _endpoint: endpoint, _folder: folder }
     }
 
-    /// Says something on the control stream.
+    /// Writes `bytes` to the control stream.
     async fn say(&mut self, bytes: &[u8]) {
         self.control.write_all(bytes).await.unwrap();
     }
 
-    /// Why the node has ended the connection, in its words.
+    /// Waits until the node closes the connection, and returns the reason that it gave.
     async fn thrown_out(&self) -> String {
         match within(self.connection.closed()).await {
             ConnectionError::ApplicationClosed(close) => String::from_utf8_lossy(&close.reason).into_owned(),
@@ -141,7 +142,7 @@ impl ByHand {
         }
     }
 
-    /// A request is answered as ever.
+    /// Returns whether the node still responds to a request.
     async fn is_served(&self) -> bool {
         let (mut send, mut receive) = within(self.connection.open_bi()).await.unwrap();
         send.write_all(&[REQUEST]).await.unwrap();
@@ -158,7 +159,7 @@ fn identity(folder: &Path, token: &Token) -> Identity {
     Identity::load(folder, token).unwrap()
 }
 
-/// An address that no other test has, nor will.
+/// Returns a random loopback address, so that tests do not collide.
 fn free_address() -> SocketAddr {
     let [a, b, c, ..] = entropy::random_bytes();
     UdpSocket::bind((IpAddr::from([127, a, b, c.clamp(1, 254)]), 0)).unwrap().local_addr().unwrap()
@@ -177,7 +178,7 @@ async fn until(mut is_so: impl FnMut() -> bool) {
     .await;
 }
 
-/// Until all know all.
+/// Waits until all `nodes` are connected to each other.
 async fn meet(nodes: &[&Node]) {
     until(|| nodes.iter().all(|one| nodes.iter().all(|other| one.address == other.address || one.knows(other)))).await;
 }
@@ -189,7 +190,7 @@ async fn nodes_of_one_token_meet_and_part() {
     let mut changes = a.site.changes();
     let b = Node::start(&token(1), &[a.address]);
     within(changes.changed()).await.unwrap();
-    // It knows of the first by the second only.
+    // Node `c` can learn about `a` only through `b`.
     let c = Node::start(&token(1), &[b.address]);
     meet(&[&a, &b, &c]).await;
     assert!(!a.site.is_alone());
@@ -213,7 +214,7 @@ async fn who_has_another_token_stays_out() {
     until(|| a.site.counts().handshakes_refused >= 1 && !a.complaints().is_empty()).await;
     let first = a.complaints();
     assert!(first.keys().eq(&[Complaint::Stranger]));
-    // It comes again, and the log is as before.
+    // A second attempt is counted but not logged.
     until(|| a.site.counts().handshakes_refused >= 2).await;
     assert_eq!(a.complaints(), first);
     assert!(stranger.site.is_alone());
@@ -257,7 +258,7 @@ async fn who_shows_a_certificate_that_does_not_hold_is_refused_counted_and_logge
     meet(&[&a, &b]).await;
     let mut refused = 0;
     for (issuer, expired) in [(1, true), (2, false)] {
-        // It takes the node for what it is, and the node does not take it.
+        // The peer accepts the node's certificate, but the node must reject the peer's.
         let shown = Identity::that_shows(&token(1), &token(issuer), expired);
         let address = free_address();
         let endpoint = endpoint::open(&shown, address, &Arc::default()).unwrap();
@@ -291,7 +292,7 @@ async fn noise_does_no_harm() {
     for i in 0..2000 {
         blake3::Hasher::new().update(&[i as u8, (i >> 8) as u8]).finalize_xof().fill(&mut packet);
         if i % 2 == 0 {
-            // As the first packet of QUIC version 1.
+            // Make the packet look like a QUIC version 1 Initial packet.
             packet[..6].copy_from_slice(&[0xc0, 0, 0, 0, 1, 8]);
         }
         noise.send_to(&packet[..i * 7 % 1400], a.address).unwrap();
@@ -299,7 +300,8 @@ async fn noise_does_no_harm() {
     assert!(a.knows(&b) && within(a.is_answered_by(&b)).await && within(b.is_answered_by(&a)).await);
     let c = Node::start(&token(1), &[a.address]);
     meet(&[&a, &b, &c]).await;
-    // Packets that look like a first one are recognised by their key only. The kernel may have dropped some.
+    // Packets that look like Initial packets pass the filter and are not counted. The kernel may also have dropped some
+    // packets.
     until(|| (500..=1100).contains(&a.site.counts().noise)).await;
     assert_eq!((b.site.counts().noise, c.site.counts().noise), (0, 0));
 }
@@ -307,7 +309,7 @@ async fn noise_does_no_harm() {
 #[tokio::test]
 async fn who_says_what_is_no_message_is_put_aside() {
     let a = Node::start(&token(1), &[]);
-    // First words that are none.
+    // Send malformed `Hello` frames.
     let mut peer = ByHand::connect(&token(1), &a).await;
     for _ in 0..10 {
         let _ = peer.control.write_all(&[1, 1, 0xff]).await;
@@ -324,7 +326,8 @@ async fn a_frame_that_is_too_long_ends_the_connection() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     meet(&[&a, &b]).await;
-    // Of a later kind, with a length that is none, and one of which 64 bytes are known to be enough: not even waited for.
+    // The headers have an invalid length, a length above the frame limit, and a length above the 64-byte limit of kind
+    // 5. The node must not wait for the body.
     for header in [[200, 0xff, 0xff, 0xff], [200, 0xff, 0xff, 0x7f], [5, 0xff, 0xff, 3]] {
         let mut peer = ByHand::connect(&token(1), &a).await;
         peer.say(&header).await;
@@ -340,7 +343,8 @@ async fn kinds_and_streams_of_later_versions_are_passed_over() {
     let mut peer = ByHand::connect(&token(1), &a).await;
     peer.control.write_all(&[200, 3, 1, 2, 3]).await.unwrap();
     peer.connection.send_datagram(Bytes::from_static(&[200, 1, 7])).unwrap();
-    // Streams in one direction, also a second one for control, and such as are no requests: nobody reads on.
+    // The node refuses additional unidirectional streams, including a second control stream, and streams with an
+    // unknown request kind.
     for first in [CONTROL, 77] {
         let mut stream = peer.connection.open_uni().await.unwrap();
         stream.write_all(&[first]).await.unwrap();
@@ -359,7 +363,7 @@ async fn kinds_and_streams_of_later_versions_are_passed_over() {
 async fn who_floods_a_node_is_put_aside() {
     let a = Node::start(&token(1), &[]);
     let peer = ByHand::connect(&token(1), &a).await;
-    // Empty frames of an unknown kind, as many as fit.
+    // Fill a datagram with empty frames of an unknown kind.
     let datagram = Bytes::from([200, 0].repeat(500));
     let flood = async { while peer.connection.send_datagram_wait(datagram.clone()).await.is_ok() {} };
     within(flood).await;
@@ -403,14 +407,14 @@ async fn what_a_peer_says_again_and_again_is_taken_once() {
     peer.say(&heads(3)).await;
     let known = || a.site.status().members.iter().find(|member| member.node == node).map(|member| member.head);
     until(|| known() == Some(Some(head(3)))).await;
-    // As it was before, many times over, on the stream and in datagrams.
+    // Replay the old messages many times, on the stream and as datagrams.
     for old in [hello, heads(1), heads(2), heads(3)] {
         for _ in 0..100 {
             peer.say(&old).await;
             peer.connection.send_datagram_wait(old.clone().into()).await.unwrap();
         }
     }
-    // The last message arrives after all others.
+    // This message follows all replays on the stream, so its effect shows that they were processed.
     peer.say(&heads(4)).await;
     until(|| known() == Some(Some(head(4)))).await;
     assert_eq!((a.site.counts().misbehaved, a.complaints().len()), (0, 0));
@@ -420,7 +424,7 @@ async fn what_a_peer_says_again_and_again_is_taken_once() {
 #[tokio::test]
 async fn packets_that_come_again_are_no_news() {
     let a = Node::start(&token(1), &[]);
-    // A relay that keeps all that the second node sends to the first.
+    // The relay records all packets from `b` to `a`.
     let relay = tokio::net::UdpSocket::bind(free_address()).await.unwrap();
     let address = relay.local_addr().unwrap();
     let b = Node::start(&token(1), &[address]);
@@ -441,19 +445,19 @@ async fn packets_that_come_again_are_no_news() {
     let story = async {
         meet(&[&a, &b]).await;
         assert!(within(b.is_answered_by(&a)).await);
-        // By the same way, and from elsewhere.
+        // Replay the packets from the relay's address and from a different one.
         let elsewhere = tokio::net::UdpSocket::bind(free_address()).await.unwrap();
         let packets = kept.lock().clone();
         for packet in packets.iter().cycle().take(packets.len() * 3) {
             relay.send_to(packet, a.address).await.unwrap();
             elsewhere.send_to(packet, a.address).await.unwrap();
         }
-        // Messages from now on come after all that.
+        // These requests arrive after the replayed packets.
         assert!(within(b.is_answered_by(&a)).await && within(a.is_answered_by(&b)).await);
         let SiteCounts { handshakes_refused, misbehaved, .. } = a.site.counts();
         assert_eq!((handshakes_refused, misbehaved, a.complaints().len()), (0, 0, 0));
         assert!(a.knows(&b) && b.knows(&a) && a.site.status().members.len() == 1);
-        // When the connection is forgotten they look like somebody who comes, and who never gets on with it.
+        // Once the connection is gone, a replayed first packet looks like a new handshake that never completes.
         within(b.site.leave()).await;
         within(async {
             while a.site.counts().handshakes_refused == 0 {
@@ -462,7 +466,7 @@ async fn packets_that_come_again_are_no_news() {
             }
         })
         .await;
-        // Nor is anybody told to look after its token: so it is with each node that restarts.
+        // No token warning is logged, because every restarting node causes such incomplete handshakes.
         assert!(a.site.is_alone() && a.complaints().is_empty());
     };
     tokio::select! { () = story => {}, () = forward => {} }
@@ -477,7 +481,7 @@ async fn streams_without_a_word_are_freed() {
         silent.push(stream.unwrap());
     }
     assert_eq!(silent.len(), 32);
-    // The node hears of all of them by the last.
+    // Using the last stream implicitly opens all earlier ones on the node.
     let (send, receive) = silent.last_mut().unwrap();
     send.write_all(&[REQUEST]).await.unwrap();
     assert_eq!(within(receive.read_to_end(100)).await.unwrap(), ANSWER);
@@ -489,7 +493,7 @@ async fn streams_without_a_word_are_freed() {
     }
 }
 
-/// A node on a runtime of its own, which stands still but for what [`Self::run`] waits for.
+/// A node on its own runtime, which is frozen except during [`Self::run`].
 struct Still {
     runtime: runtime::Runtime,
     node: Node,
@@ -513,7 +517,7 @@ fn a_claim_is_answered_though_its_home_says_nothing() {
     let a = runtime.block_on(async { Node::start(&token(1), &[]) });
     let b = Still::start(&token(1), &[a.address]);
     let held = KeyHash([1; 16]);
-    // Both run: who comes second is sent to the first.
+    // While both nodes run, the second requester is directed to the lease holder.
     let _grant = b.run(async {
         meet(&[&a, &b.node]).await;
         let grant = within(b.node.site.claim(&held, None)).await;
@@ -524,7 +528,7 @@ fn a_claim_is_answered_though_its_home_says_nothing() {
         assert!(matches!(second, Claimed::Follow(peer) if peer == b.node.site.own()), "{second:?}");
         grant
     });
-    // Now the one stands still, and its connection is as it was: half of the keys are at home there.
+    // Node `b` is now frozen but still connected, and it is the coordinator for about half of the keys.
     runtime.block_on(async {
         for number in 2..34 {
             let claimed = within(a.site.claim(&KeyHash([number; 16]), None)).await;

@@ -1,4 +1,4 @@
-//! Against peers that say what they should, and against all others.
+//! Tests of object transfers from correct and from faulty peers.
 
 use futures_util::FutureExt;
 use imirror_protocol::transfer::Description;
@@ -24,7 +24,7 @@ fn finished(content: &[u8]) -> Finished {
     Finished { description: description(), object, size: content.len() as u64, stored_age: 1, confirmed_age: 0 }
 }
 
-/// The list as a right peer sends it.
+/// Returns the list of chaining values that a correct peer sends.
 fn list_of(content: &[u8]) -> Vec<u8> {
     use blake3::hazmat::HasherExt;
     let value = |(index, group): (usize, &[u8])| {
@@ -39,7 +39,7 @@ fn frame(answer: &Answer) -> Vec<u8> {
     answer.encode().unwrap()
 }
 
-/// Everything a right peer sends.
+/// Returns the complete response of a correct peer.
 fn right(content: &[u8]) -> Vec<u8> {
     [frame(&Answer::Finished(finished(content))), list_of(content), content.to_vec()].concat()
 }
@@ -49,14 +49,15 @@ fn question(known: Known, spans: &[Range<u64>]) -> Question {
     Question { key: Key([2; 16]), known, want: Want::Content, spans }
 }
 
-/// A stream whose other end has sent `bytes`, and that end.
+/// Returns both ends of a stream on which the peer has already sent `bytes`.
 async fn peer_that_sent(bytes: &[u8]) -> (DuplexStream, DuplexStream) {
     let (mine, mut theirs) = duplex(bytes.len() + 4096);
     theirs.write_all(bytes).await.unwrap();
     (mine, theirs)
 }
 
-/// All that is passed on, as offsets and bytes, and how it ended.
+/// Runs a transfer in which the peer sends `bytes`. Returns the delivered pieces with their offsets, and the final
+/// result.
 async fn receive(bytes: &[u8], question: &Question) -> (Vec<(u64, Bytes)>, Result<(), Trouble>) {
     let (mine, mut theirs) = peer_that_sent(bytes).await;
     theirs.shutdown().await.unwrap();
