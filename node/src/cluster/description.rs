@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_understood() {
+    fn description_round_trips() {
         let mut several = head(&[("etag", "\"1\""), ("content-type", "text/plain")]);
         several.fields.append("link", "<a>".parse().unwrap());
         several.fields.append("link", "<b>".parse().unwrap());
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_head_is_refused_and_what_is_of_later_versions_left_out() {
+    fn invalid_description_is_refused_and_unknown_codes_are_tolerated() {
         let told = describe(&url(), &head(&[]), Class::Package, None).unwrap();
         let of = |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: FewBytes::of(bytes) };
         let wrong = [
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_that_is_too_much_is_not_told() {
+    fn oversized_headers_cannot_be_described() {
         let long = "x".repeat(transfer::FIELD_VALUE_MAX + 1);
         assert!(describe(&url(), &head(&[("a", &long)]), Class::Package, None).is_none());
         let names: Vec<_> = (0..=FIELDS_MAX).map(|i| format!("x-{i}")).collect();

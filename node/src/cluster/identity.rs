@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_authority_of_a_token_never_changes() {
+    fn authority_derived_from_a_token_is_stable() {
         let certificate = || Authority::of(&token(7)).unwrap().certificate;
         assert_eq!(certificate(), certificate());
         let golden = "71a129b0e97b11646d6f3727a257918900fcb8bf6281df4800d8f8ca0215121c";
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_one_site_know_each_other_by_their_keys() {
+    fn handshake_within_a_site_yields_both_node_ids() {
         let (a, b) = (identity(&token(1)), identity(&token(1)));
         assert_ne!(a.node, b.node);
         assert_eq!(handshake(a.client.clone(), b.server.clone()), Ok((b.node, a.node)));
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_has_expired_or_is_for_something_else_is_refused() {
+    fn certificate_with_wrong_validity_or_key_usage_is_refused() {
         let token = token(1);
         let sound = identity(&token);
         let with = |change: &dyn Fn(&mut CertificateParams)| {
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_starts_in_1970_keeps_nobody_out() {
+    fn certificates_are_accepted_regardless_of_the_clock() {
         let token = token(1);
         let key = || KeyPair::generate_for(&PKCS_ED25519).unwrap();
         // Certificates are accepted regardless of the system clock, whether they start in 2020 (as in earlier versions)
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_not_replaced_by_accident() {
+    fn existing_token_is_replaced_only_on_request() {
         let folder = tempfile::tempdir().unwrap();
         let (first, second) = (new_token().unwrap(), new_token().unwrap());
         assert_ne!(first, second);

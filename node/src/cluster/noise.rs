@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identifier_is_known_by_who_has_made_it() {
+    fn connection_id_is_recognised_only_by_its_generator() {
         let (mut own, other) = (Ids { key: [1; 32] }, Ids { key: [2; 32] });
         let id = own.generate_cid();
         assert_ne!(id, own.generate_cid());

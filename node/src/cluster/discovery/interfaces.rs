@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_of_each_kind_before_any_second() {
+    fn first_address_of_each_interface_and_family_ranks_before_any_second() {
         let mut all = vec![
             interface("lo", 1, "127.0.0.1"),
             interface("eth0", 2, "192.0.2.1"),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_network_that_leads_to_the_world_comes_first() {
+    fn interface_with_the_default_route_ranks_first() {
         let all = [
             interface("eth0", 2, "192.0.2.1"),
             interface("eth1", 3, "198.51.100.1"),

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_keep_their_link_and_useless_ones_are_dropped() {
+    fn link_local_addresses_keep_their_scope_and_unusable_ones_are_dropped() {
         let service = heard(
             announcement(OTHER, 1),
             &[
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn only_others_of_the_site_count() {
+    fn only_other_nodes_of_the_same_site_become_candidates() {
         let here = [("192.0.2.2", "eth0", 7)];
         assert_eq!(told(&heard(announcement(SELF, 1), &here)), [""; 0], "itself");
         assert_eq!(told(&heard(announcement(OTHER, 2), &here)), [""; 0], "of another site");
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_read_as_they_are_shown() {
+    fn node_id_is_parsed_from_its_display_form() {
         assert_eq!(node_id(&OTHER.to_string()), Some(OTHER));
         for wrong in ["", "ab", "+bababababababababababababababab", &"ab".repeat(17), "zz"] {
             assert_eq!(node_id(wrong), None, "{wrong}");

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_come_first_and_the_oldest_are_forgotten() {
+    fn newest_addresses_come_first_and_the_oldest_are_dropped() {
         let merge = |good: &[SocketAddr], known: &[Known]| merge(&Met { good: good.into(), left: vec![] }, known);
         assert_eq!(merge(&addresses(3..5), &known(1..4)), [&known(3..5)[..], &known(1..3)].concat());
         assert_eq!(merge(&addresses(2..4), &known(1..9)), known(1..9), "nothing new");
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_left_is_not_missed_until_he_comes_back() {
+    fn departed_node_stays_marked_until_it_returns() {
         let [here, left] = [addresses(1..2), addresses(2..3)];
         let met = |good: &[SocketAddr], left: &[SocketAddr]| Met { good: good.into(), left: left.into() };
         let mut now = merge(&met(&here, &left), &known(1..3));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_good_is_told_at_the_next_start() {
+    async fn saved_addresses_are_reported_after_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("peers");
         let scoped: SocketAddr = "[fe80::1%3]:3142".parse().unwrap();
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_anything_in_it_is_read() {
+    fn missing_file_and_invalid_lines_are_tolerated() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("peers");
         assert_eq!(load(&file), []);

@@ -56,7 +56,7 @@ mod tests {
     use crate::os::tasks;
 
     #[tokio::test(start_paused = true)]
-    async fn a_seed_is_told_every_half_minute() {
+    async fn seed_is_reported_every_thirty_seconds() {
         let start = tokio::time::Instant::now();
         let (found, mut heard) = mpsc::channel(1);
         let task = tasks::spawn("seed", run("[2001:db8::2]:4000".into(), 3142, found));
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_is_no_seed_of_its_own() {
+    async fn own_address_is_not_reported_as_a_seed() {
         let (found, mut heard) = mpsc::channel(8);
         tasks::spawn("own", run("127.0.0.1:3142".into(), 3142, found.clone()));
         tasks::spawn("other", run("127.0.0.1:3143".into(), 3142, found));

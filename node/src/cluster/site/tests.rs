@@ -184,7 +184,7 @@ async fn meet(nodes: &[&Node]) {
 }
 
 #[tokio::test]
-async fn nodes_of_one_token_meet_and_part() {
+async fn nodes_with_the_same_token_join_and_leave() {
     let a = Node::start(&token(1), &[]);
     assert!(a.site.is_alone());
     let mut changes = a.site.changes();
@@ -206,7 +206,7 @@ async fn nodes_of_one_token_meet_and_part() {
 }
 
 #[tokio::test]
-async fn who_has_another_token_stays_out() {
+async fn node_with_another_token_is_refused() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     meet(&[&a, &b]).await;
@@ -225,7 +225,7 @@ async fn who_has_another_token_stays_out() {
 }
 
 #[tokio::test]
-async fn who_downloads_shares_the_uplink_with_all_who_do() {
+async fn downloading_nodes_share_the_uplink() {
     let a = Node::start(&token(1), &[]);
     let sharers = |node: &Node| node.sharers.load(Ordering::Relaxed);
     until(|| sharers(&a) == 1).await;
@@ -237,7 +237,7 @@ async fn who_downloads_shares_the_uplink_with_all_who_do() {
 }
 
 #[tokio::test]
-async fn a_node_tells_another_how_it_is() {
+async fn peer_responds_only_to_known_report_queries() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     meet(&[&a, &b]).await;
@@ -252,7 +252,7 @@ async fn a_node_tells_another_how_it_is() {
 }
 
 #[tokio::test]
-async fn who_shows_a_certificate_that_does_not_hold_is_refused_counted_and_logged_once() {
+async fn invalid_certificate_is_refused_counted_and_logged_once() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     meet(&[&a, &b]).await;
@@ -282,7 +282,7 @@ async fn who_shows_a_certificate_that_does_not_hold_is_refused_counted_and_logge
 }
 
 #[tokio::test]
-async fn noise_does_no_harm() {
+async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     meet(&[&a, &b]).await;
@@ -307,7 +307,7 @@ async fn noise_does_no_harm() {
 }
 
 #[tokio::test]
-async fn who_says_what_is_no_message_is_put_aside() {
+async fn peer_sending_malformed_frames_is_banned() {
     let a = Node::start(&token(1), &[]);
     // Send malformed `Hello` frames.
     let mut peer = ByHand::connect(&token(1), &a).await;
@@ -338,7 +338,7 @@ async fn a_frame_that_is_too_long_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn kinds_and_streams_of_later_versions_are_passed_over() {
+async fn unknown_frame_kinds_and_streams_are_ignored() {
     let a = Node::start(&token(1), &[]);
     let mut peer = ByHand::connect(&token(1), &a).await;
     peer.control.write_all(&[200, 3, 1, 2, 3]).await.unwrap();
@@ -360,7 +360,7 @@ async fn kinds_and_streams_of_later_versions_are_passed_over() {
 }
 
 #[tokio::test]
-async fn who_floods_a_node_is_put_aside() {
+async fn flooding_peer_is_banned() {
     let a = Node::start(&token(1), &[]);
     let peer = ByHand::connect(&token(1), &a).await;
     // Fill a datagram with empty frames of an unknown kind.
@@ -373,7 +373,7 @@ async fn who_floods_a_node_is_put_aside() {
 }
 
 #[tokio::test]
-async fn what_a_peer_says_again_and_again_is_taken_once() {
+async fn repeated_messages_are_ignored_without_penalty() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     meet(&[&a, &b]).await;
@@ -422,7 +422,7 @@ async fn what_a_peer_says_again_and_again_is_taken_once() {
 }
 
 #[tokio::test]
-async fn packets_that_come_again_are_no_news() {
+async fn replayed_udp_packets_are_ignored() {
     let a = Node::start(&token(1), &[]);
     // The relay records all packets from `b` to `a`.
     let relay = tokio::net::UdpSocket::bind(free_address()).await.unwrap();
@@ -473,7 +473,7 @@ async fn packets_that_come_again_are_no_news() {
 }
 
 #[tokio::test]
-async fn streams_without_a_word_are_freed() {
+async fn request_streams_without_data_time_out() {
     let a = Node::start(&token(1), &[]);
     let peer = ByHand::connect(&token(1), &a).await;
     let mut silent = Vec::new();
@@ -512,7 +512,7 @@ impl Still {
 }
 
 #[test]
-fn a_claim_is_answered_though_its_home_says_nothing() {
+fn lease_is_granted_when_the_coordinator_is_frozen() {
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let a = runtime.block_on(async { Node::start(&token(1), &[]) });
     let b = Still::start(&token(1), &[a.address]);

@@ -89,7 +89,7 @@ fn joined(pieces: &[(u64, Bytes)]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_is_right_is_passed_on_and_nothing_after_it_is_read() {
+async fn correct_object_is_delivered_and_trailing_bytes_are_ignored() {
     for len in [0, 1, G - 1, G, G + 1, 2 * G, 3 * G + 5] {
         let content = content(len);
         let endless = [right(&content), vec![0; 3 * G]].concat();
@@ -99,7 +99,7 @@ async fn what_is_right_is_passed_on_and_nothing_after_it_is_read() {
 }
 
 #[tokio::test]
-async fn wrong_bytes_are_found_before_their_group_is_passed_on() {
+async fn corrupt_group_is_detected_before_delivery() {
     for len in [1, G, 2 * G, 3 * G + 5] {
         let content = content(len);
         let right = right(&content);
@@ -117,7 +117,7 @@ async fn wrong_bytes_are_found_before_their_group_is_passed_on() {
 }
 
 #[tokio::test]
-async fn a_wrong_list_is_found_before_any_byte() {
+async fn corrupt_hash_list_is_detected_before_any_content() {
     let content = content(3 * G + 5);
     let right = right(&content);
     let begin = right.len() - content.len();
@@ -130,7 +130,7 @@ async fn a_wrong_list_is_found_before_any_byte() {
 }
 
 #[tokio::test]
-async fn a_wrong_size_passes_no_wrong_group() {
+async fn wrong_size_never_delivers_a_corrupt_group() {
     let content = content(3 * G + 5);
     for (size, groups) in [(3 * G + 4, 3), (3 * G + 6, 3), (3 * G, 0), (4 * G + 1, 0), (0, 0), (1, 0), (G, 0)] {
         let lie = Finished { size: size as u64, ..finished(&content) };
@@ -142,7 +142,7 @@ async fn a_wrong_size_passes_no_wrong_group() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_cut_anywhere_passes_whole_groups_only() {
+async fn truncated_stream_delivers_only_whole_groups() {
     let content = content(2 * G + 5);
     let right = right(&content);
     let begin = right.len() - content.len();
@@ -154,14 +154,14 @@ async fn a_stream_that_is_cut_anywhere_passes_whole_groups_only() {
 }
 
 #[tokio::test]
-async fn another_object_than_asked_for_is_refused() {
+async fn object_with_an_unexpected_hash_is_refused() {
     let content = content(G + 1);
     let (pieces, end) = receive(&right(&content), &question(Known::Object(ObjectId([9; 32])), &[])).await;
     assert!(is_wrong(&end) && pieces.is_empty());
 }
 
 #[tokio::test]
-async fn another_peer_goes_on_at_any_group_with_the_same_list() {
+async fn transfer_resumes_at_any_group_with_a_known_hash_list() {
     let content = content(3 * G + 5);
     let (mine, _theirs) = peer_that_sent(&right(&content)).await;
     let reply = ask(PEER, mine, &question(Known::Nothing, &[]), TransferPatience::default()).await.unwrap();
@@ -176,7 +176,7 @@ async fn another_peer_goes_on_at_any_group_with_the_same_list() {
 }
 
 #[tokio::test]
-async fn refusals_are_told_apart_and_later_kinds_are_skipped() {
+async fn not_here_and_busy_are_distinguished_and_unknown_kinds_skipped() {
     let later = [99, 2, 0, 0];
     for (answer, busy) in [(Answer::NotHere, false), (Answer::Busy, true)] {
         let (mine, _theirs) = peer_that_sent(&[&later[..], &frame(&answer)].concat()).await;
@@ -188,7 +188,7 @@ async fn refusals_are_told_apart_and_later_kinds_are_skipped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_is_noticed_wherever_it_begins() {
+async fn stall_at_any_point_times_out() {
     let content = content(2 * G);
     let right = right(&content);
     for silent_after in [0, 1, right.len() - content.len() - 1, right.len() - G - 1, right.len() - 1] {
@@ -207,7 +207,7 @@ async fn silence_is_noticed_wherever_it_begins() {
 }
 
 #[tokio::test]
-async fn a_call_that_was_dropped_in_the_middle_loses_nothing() {
+async fn cancelled_read_loses_no_data() {
     let content = content(2 * G);
     let right = right(&content);
     let (mine, mut theirs) = duplex(right.len());
@@ -237,7 +237,7 @@ async fn a_growing_object_is_followed_to_its_end() {
 }
 
 #[tokio::test]
-async fn a_growing_object_that_breaks_off_keeps_what_has_come() {
+async fn interrupted_growing_object_keeps_the_received_bytes() {
     let piece = frame(&Answer::Piece(b"ab".to_vec()));
     for last in [frame(&Answer::BrokenOff), Vec::new(), vec![6]] {
         let sent = [growing(Some(5)), piece.clone(), last].concat();
@@ -277,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn spans_bring_the_groups_that_cover_them(
+    fn spans_deliver_the_groups_that_cover_them(
         groups in 0..4usize, more in 0..3usize,
         spans in prop::collection::vec((0u64..5 * GROUP, 0u64..2 * GROUP), 1..4),
     ) {
