@@ -1,7 +1,7 @@
-//! A failure with its kind, whose fault it is, and whether another try may help.
+//! The node's error type. A `Fault` records what failed, which party is responsible, and whether a retry can help.
 //!
-//! Sources are chosen (same one again, next mirror, give up) and answers are worded (502, 504, a cut
-//! connection) by these data, never by reading a message.
+//! Code uses these fields to decide whether to retry, try the next mirror or give up, and how to respond to the client.
+//! It never inspects the error message.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,89 +9,89 @@ use std::sync::Arc;
 use http::header::RETRY_AFTER;
 use http::{HeaderMap, HeaderValue, StatusCode};
 
-/// The party that has to mend it.
+/// The party that is responsible for a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whose {
-    /// The request is wrong or not permitted.
+    /// The client's request is invalid or not allowed.
     Client,
-    /// A server outside the site.
+    /// A server outside the site failed.
     Upstream,
-    /// Another node of the site.
+    /// Another node of the site failed.
     Peer,
-    /// The file system under `cache_dir`.
+    /// The file system that contains `cache_dir` failed.
     Disk,
-    /// A bug or a limit of this program.
+    /// This node has a bug or has reached one of its limits.
     Ours,
 }
 
-/// The measure that may help.
+/// The kind of retry that can succeed after a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// Nothing: the same request fails again.
+    /// Do not retry, because the same request would fail again.
     Never,
-    /// The same source, from where it broke off.
+    /// Resume from the same source, at the point where the transfer was interrupted.
     SameSource,
-    /// Another source of the same content.
+    /// Try another source of the same content.
     OtherSource,
 }
 
-/// The reason, in the words of the log and of the client's error page.
+/// The cause of a fault. `Display` gives the message for the log and for the client's error page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
-    /// The name has no address, or the resolver did not answer.
+    /// The host name has no address, or the DNS resolver did not respond.
     NameNotFound { host: Arc<str>, detail: Arc<str> },
-    /// The connection was refused.
+    /// The server refused the connection.
     Refused { address: Arc<str> },
-    /// No connection in time, or the network says there is no way.
+    /// The connection attempt timed out, or there is no route to the server.
     NoConnection { address: Arc<str>, detail: Arc<str> },
-    /// TLS failed: certificate expired, wrong name, unknown authority, protocol error.
+    /// TLS failed because of an expired certificate, a name mismatch, an unknown authority or a protocol error.
     Tls { host: Arc<str>, detail: Arc<str> },
-    /// Connected, but no answer (head) in time.
+    /// The connection succeeded, but the response headers did not arrive in time.
     NoAnswer { host: Arc<str>, waited_ms: u64 },
-    /// The body stopped coming.
+    /// The server stopped sending the response body.
     Stalled { host: Arc<str>, waited_ms: u64 },
-    /// The body comes, but so slowly that nobody is served by it.
+    /// The response body is arriving too slowly to be useful.
     TooSlow { host: Arc<str> },
-    /// The connection ended before the body did.
+    /// The connection closed before the response body was complete.
     Truncated { host: Arc<str>, detail: Arc<str> },
-    /// The answer breaks HTTP or contradicts the request.
+    /// The response violates HTTP or does not match the request.
     Malformed { host: Arc<str>, detail: Arc<str> },
-    /// An answer with a status that cannot be used here, and its `Retry-After`.
+    /// The response has a status code that is unusable for this request. Its `Retry-After` header is preserved.
     Status { host: Arc<str>, status: u16, retry_after: Option<HeaderValue> },
-    /// Upstream has another version now than the one being downloaded.
+    /// The file changed upstream while it was being downloaded.
     Changed { host: Arc<str> },
-    /// The bytes do not match the digest that the repository names.
+    /// The downloaded content does not match the digest in the repository metadata.
     WrongDigest { host: Arc<str>, expected: Arc<str>, got: Arc<str> },
-    /// An address, port or scheme that this node must not contact for anyone.
+    /// The request targets an address, port or scheme that this node is not allowed to contact.
     DestinationForbidden { detail: Arc<str> },
-    /// The parent proxy refused or failed.
+    /// The parent proxy refused the request or failed.
     Parent { proxy: Arc<str>, detail: Arc<str> },
-    /// No list of a repository's mirrors could be had. It is named by its URL, or by the section that has it.
+    /// A repository's mirror list could not be fetched. `list` is its URL or the configuration section that defines it.
     NoMirrors { list: Arc<str>, detail: Arc<str> },
-    /// More redirects than anyone needs, or a redirect to itself.
+    /// There were too many redirects, or a URL redirected to itself.
     RedirectLoop { host: Arc<str> },
-    /// The request has already passed through this node, or through another one of its site.
+    /// The request has already passed through this node or another node of its site.
     ForwardingLoop { detail: Arc<str> },
-    /// More than this node takes, opens or waits for, in words: the other side has done nothing wrong.
+    /// One of this node's own size, resource or time limits was exceeded. The remote side is not at fault.
     Limit { detail: Arc<str> },
-    /// Larger than the cache may hold.
+    /// The file is larger than the cache can hold. `limit` is in bytes.
     TooLarge { limit: u64 },
-    /// No room on the file system, or the quota of blocks or inodes is used up.
+    /// The file system is full, or the block or inode quota is exhausted.
     DiskFull { detail: Arc<str> },
-    /// The file system failed.
+    /// A file system operation failed for a reason other than lack of space.
     Disk { detail: Arc<str> },
-    /// A stored object is not what it was when it was stored.
+    /// The content of a cached object has changed since it was stored.
     Corrupt { object: Arc<str> },
-    /// The request is malformed.
+    /// The client's request is malformed.
     BadRequest { detail: Arc<str> },
-    /// The request names something by more letters than are accepted.
+    /// The URL in the request exceeds the length limit.
     LongUrl { detail: Arc<str> },
-    /// The node is stopping, too busy, or has a bug.
+    /// The node is shutting down, is overloaded or has hit a bug.
     Internal { detail: Arc<str> },
 }
 
-/// An error that knows whose fault it is.
+/// An error together with the party that is responsible and the kind of retry that can help.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}")]
 pub struct Fault {
@@ -101,7 +101,7 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// The fault of this cause, with the blame and the remedy that always go with it.
+    /// Creates a fault, deriving the responsible party and the retry policy from its cause.
     pub fn new(cause: Cause) -> Self {
         use Cause::*;
         let (whose, retry) = match &cause {
@@ -121,29 +121,29 @@ impl Fault {
                 (Whose::Client, Retry::Never)
             }
             TooLarge { .. } | Internal { .. } => (Whose::Ours, Retry::Never),
-            // A mirror may have the same with less round it.
+            // Another mirror may serve the same content with less overhead, and so stay within the limit.
             Limit { .. } => (Whose::Ours, Retry::OtherSource),
             DiskFull { .. } | Disk { .. } | Corrupt { .. } => (Whose::Disk, Retry::OtherSource),
         };
         Self { whose, retry, cause }
     }
 
-    /// A bug or limit of ours, in words.
+    /// Creates a fault for a bug or an internal limit of this program.
     pub fn internal(detail: impl Into<Arc<str>>) -> Self {
         Self::new(Cause::Internal { detail: detail.into() })
     }
 
-    /// The client's request is wrong, in words.
+    /// Creates a fault for an invalid client request.
     pub fn bad_request(detail: impl Into<Arc<str>>) -> Self {
         Self::new(Cause::BadRequest { detail: detail.into() })
     }
 
-    /// An answer breaks HTTP, or is of no use for what was asked.
+    /// Creates a fault for a response that violates HTTP or does not match the request.
     pub fn malformed(host: impl Into<Arc<str>>, detail: impl Into<Arc<str>>) -> Self {
         Self::new(Cause::Malformed { host: host.into(), detail: detail.into() })
     }
 
-    /// A server answered with this head, which cannot be used here.
+    /// Creates a fault for a response with an unusable status code, preserving its `Retry-After` header.
     pub fn status(host: &str, status: StatusCode, fields: &HeaderMap) -> Self {
         let retry_after = fields.get(RETRY_AFTER).cloned();
         Self::new(Cause::Status { host: host.into(), status: status.as_u16(), retry_after })
@@ -159,7 +159,8 @@ impl Fault {
         })
     }
 
-    /// Is it "unreachable" in the sense of the decision tree: DNS, connect, TLS or time-out failure, or 5xx?
+    /// Returns whether upstream counts as unreachable when deciding how to serve a request. This covers DNS,
+    /// connection, TLS and proxy failures, timeouts, exceeded limits, broken responses, and the statuses 5xx and 429.
     pub fn is_unreachable(&self) -> bool {
         use Cause::*;
         match &self.cause {
@@ -180,7 +181,8 @@ impl Fault {
         }
     }
 
-    /// The HTTP status that tells a client (504, but 502 when refused, when TLS fails or when the answer is broken).
+    /// Returns the HTTP status to send to the client. Upstream timeouts and DNS or routing failures give 504, and an
+    /// upstream error status is passed through. Other upstream failures and disk errors give 502.
     pub fn http_status(&self) -> StatusCode {
         use Cause::*;
         use http::StatusCode as S;
@@ -188,7 +190,7 @@ impl Fault {
             NameNotFound { .. } | NoConnection { .. } | NoAnswer { .. } | Stalled { .. } | TooSlow { .. } => {
                 S::GATEWAY_TIMEOUT
             }
-            // The circle is behind this node: whoever asked it may have another way, and looks for one at a 502.
+            // The loop is upstream of this node. The client may have another route, and a 502 makes it try that route.
             Status { status: 508, .. } => S::BAD_GATEWAY,
             Status { status, .. } => S::from_u16(*status).unwrap_or(S::BAD_GATEWAY),
             Refused { .. }
@@ -210,7 +212,7 @@ impl Fault {
         }
     }
 
-    /// Returns the fault in a few words: the first line of an error page. `None` where the status says it.
+    /// Returns a short title for the error page, or `None` if the HTTP status describes the fault well enough.
     pub fn headline(&self) -> Option<&'static str> {
         use Cause::*;
         Some(match &self.cause {
@@ -226,7 +228,7 @@ impl Fault {
         })
     }
 
-    /// A word for metrics and logs.
+    /// Returns the short name of the cause that is used in metrics and logs.
     pub fn label(&self) -> &'static str {
         use Cause::*;
         match &self.cause {

@@ -1,6 +1,7 @@
-//! The daemon and its command line. ARCHITECTURE.md has the modules with their jobs, and a request's path through them.
+//! The imirror daemon and its command line. ARCHITECTURE.md describes each module and follows a request through them.
 //!
-//! A module imports only modules above it. A test compares the order with ARCHITECTURE.md and looks at the imports.
+//! A module can import only the modules that are declared above it. A test enforces this, and checks that the order
+//! matches ARCHITECTURE.md.
 
 pub mod os;
 
