@@ -1,4 +1,4 @@
-//! Asks the running node over its control socket. One short HTTP/1.1 exchange, blocking.
+//! A blocking client for the running node's control socket. Each call makes one HTTP/1.1 request.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use super::install;
 
-/// The control socket of the service that the packages install.
+/// The control socket of the system service.
 pub(super) const OF_THE_SERVICE: &str = "/run/imirror/control.sock";
 
-/// Nobody answers at the socket, or not to this user.
+/// The error when no node is listening on the control socket, or this user is not allowed to connect to it.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", self.text(Path::new(OF_THE_SERVICE).exists(), Path::new(install::UNIT).exists(), user_of_node()))]
 pub(super) struct NotRunning {
@@ -22,7 +22,8 @@ pub(super) struct NotRunning {
 }
 
 impl NotRunning {
-    /// `user`: whose node runs here, if root asks and that is not the one that was asked.
+    /// Builds the error message. `user` is set if the caller is root and another user's node is running on this
+    /// machine.
     fn text(&self, service_runs: bool, has_service: bool, user: Option<String>) -> String {
         let Self { socket, error } = self;
         if error.kind() == ErrorKind::PermissionDenied {
@@ -51,17 +52,17 @@ impl NotRunning {
     }
 }
 
-/// The user whose node runs here, if root asks.
+/// If the caller is root, returns the name of the unprivileged user whose node is running on this machine.
 pub(super) fn user_of_node() -> Option<String> {
     rustix::process::geteuid().is_root().then(install::trial::user_of_running_node).flatten()
 }
 
-/// Sends a request without a body; the answer's body is JSON. Waits as long as it takes.
+/// Sends a request without a body and returns the JSON response. There is no timeout.
 pub(super) fn ask(socket: &Path, method: &str, path: &str) -> anyhow::Result<Value> {
     ask_within(socket, method, path, None)
 }
 
-/// The same; a node from which nothing comes for so long is given up.
+/// Sends a request without a body and returns the JSON response. Fails if a read or a write exceeds the timeout.
 pub(super) fn ask_within(socket: &Path, method: &str, path: &str, patience: Option<Duration>) -> anyhow::Result<Value> {
     let not_running = |error| NotRunning { socket: socket.display().to_string(), error };
     let mut stream = UnixStream::connect(socket).map_err(not_running)?;

@@ -1,4 +1,5 @@
-//! Finds a proxy for apt's `Acquire::http::Proxy-Auto-Detect`: a laptop uses a node where there is one, and no proxy elsewhere.
+//! Finds a proxy for apt's `Acquire::http::Proxy-Auto-Detect`, so that a laptop uses a node where one is available and
+//! connects directly elsewhere.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
@@ -6,15 +7,17 @@ use std::time::Duration;
 
 use crate::cluster::discovery;
 
-/// apt waits for this answer before it does anything.
+/// The timeout for each step of a health check. It is short, because apt does nothing until detection has finished.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Nothing is announced twice within a second (RFC 6762 section 6), and apt asks for each of its hosts: the second question
-/// of this wait is answered in any case.
+/// How long to wait for an mDNS response. A record is multicast at most once per second (RFC 6762 section 6), and apt
+/// runs the detection for each of its hosts, so the first query can go unanswered. This wait covers a second query.
 const LOOKED_FOR: Duration = Duration::from_millis(1500);
 
-/// The line that apt reads: the first node that answers, or `DIRECT`. Where none is named and none is here, one that announces
-/// itself on this network will do, if `mdns` permits.
+/// Returns the line that apt reads: the URL of the first node that responds, or `DIRECT`.
+///
+/// The given `nodes` are tried first, then the local node. If `nodes` is empty and `mdns` is set, a node discovered on
+/// the network is the last resort.
 pub(super) fn proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) -> String {
     let local = listen.map(|listen| match listen.ip() {
         ip if ip.is_unspecified() => SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port())).to_string(),
@@ -31,7 +34,7 @@ pub(super) fn proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) ->
     }
 }
 
-/// Does a node serve there? A degraded one does.
+/// Returns whether a node is serving at this address. A degraded node counts as serving.
 pub(super) fn answers(node: &str) -> bool {
     let Ok(mut addresses) = node.to_socket_addrs() else { return false };
     addresses.any(|address| health(address, node).is_ok_and(|answer| is_health(&answer)))
@@ -58,7 +61,7 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    /// A server on loopback that gives one answer.
+    /// Starts a loopback server that sends `answer` to the first connection.
     fn server(answer: &'static str) -> SocketAddr {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();

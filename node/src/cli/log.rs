@@ -1,5 +1,7 @@
-//! The log of a node, on standard error: one line for each event, whatever is in it. The journal of systemd also gets the level, as a
-//! priority before the line (sd-daemon(3)); in its own protocol the fields of an event would not be seen by who reads `journalctl`.
+//! Writes the node's log to standard error, with one line per event.
+//!
+//! For the systemd journal, each line is prefixed with its priority (sd-daemon(3)). The journal's native protocol is
+//! not used, because `journalctl` would not show an event's fields by default.
 
 use std::fmt;
 use std::io::{self, IsTerminal};
@@ -17,7 +19,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 use super::WrongUsage;
 use crate::telemetry::{private, reasons};
 
-/// Starts it for this process; `filter` is as in [`Targets`], else `RUST_LOG` says it, else it is `info`.
+/// Initialises logging for this process. `filter` uses the syntax of [`Targets`], and defaults to `RUST_LOG` or else to
+/// `info`.
 pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
     let variable = std::env::var("RUST_LOG").ok();
     let (source, filter) = match filter {
@@ -29,7 +32,7 @@ pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
             "{source}{filter}: expected error, warn, info, debug, trace or off, or a filter such as `imirror::download=debug`"
         ))
     })?;
-    // A person sees when a line comes, and what else reads it has time stamps of its own.
+    // Omit timestamps: a person at a terminal sees lines as they arrive, and log collectors add their own.
     let lines = tracing_subscriber::fmt::layer().with_target(false).without_time();
     let lines = lines.with_writer(|| WithoutSecrets(io::stderr()));
     let log = tracing_subscriber::registry().with(reasons::layer());
@@ -43,8 +46,8 @@ pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// To the library a word that is no level is a module, of which everything is logged, and nothing of all others: a typing error
-/// would silence the node. So a module that is not ours has to stand with its level.
+/// Parses a log filter. `Targets` treats an unknown word as a module name and then logs only that module, so a
+/// misspelled level would silence the node. Modules outside imirror therefore need an explicit level.
 fn parse(filter: &str) -> Option<Targets> {
     let filter = with_present_names(&without_spans(if filter.trim().is_empty() { "info" } else { filter }));
     let is_meant =
@@ -52,7 +55,8 @@ fn parse(filter: &str) -> Option<Targets> {
     filter.split(',').all(is_meant).then(|| filter.parse().ok())?
 }
 
-/// Filters could once name spans and fields after a module, in brackets. All of the module is logged for them now.
+/// Removes the bracketed span and field selectors that older versions accepted. Such a filter now matches the whole
+/// module.
 fn without_spans(filter: &str) -> String {
     let mut parts = filter.split('[');
     let module = parts.next().unwrap_or_default();
@@ -60,7 +64,7 @@ fn without_spans(filter: &str) -> String {
     std::iter::once(module).chain(rest).collect()
 }
 
-/// Modules by the names that filters may still have for them.
+/// Former module names that are still accepted in log filters, each with the modules that replaced it.
 const EARLIER_NAMES: [(&str, &[&str]); 9] = [
     ("classify", &["family"]),
     ("door", &["server"]),
@@ -88,13 +92,15 @@ fn with_present_names(filter: &str) -> String {
     directives.collect::<Vec<_>>().join(",")
 }
 
-/// Is standard error a stream to the journal? The variable may be from a process further up, which has another.
+/// Returns whether standard error is connected to the journal. `JOURNAL_STREAM` must match the actual stream, because
+/// the variable can be inherited from a process with a different one.
 fn is_journal() -> bool {
     let Ok(stderr) = fstat(io::stderr()) else { return false };
     std::env::var("JOURNAL_STREAM").is_ok_and(|stream| stream == format!("{}:{}", stderr.st_dev, stderr.st_ino))
 }
 
-/// Takes whole lines: a secret in two pieces would not be seen.
+/// A writer that redacts secrets in URLs. Each write must be a complete line, because a secret that is split across two
+/// writes would not be detected.
 struct WithoutSecrets<W>(W);
 
 impl<W: io::Write> io::Write for WithoutSecrets<W> {
@@ -128,7 +134,7 @@ where
     }
 }
 
-/// As syslog(3) numbers them.
+/// Returns the syslog(3) priority for a log level.
 fn priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
@@ -138,7 +144,7 @@ fn priority(level: Level) -> u8 {
     }
 }
 
-/// Quoted text from outside shall neither look like another line nor reach a terminal's controls.
+/// Escapes control characters, so that untrusted text cannot forge a log line or send commands to a terminal.
 fn one_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len() + 1);
     let text = text.strip_suffix('\n').unwrap_or(text);
@@ -247,7 +253,7 @@ mod tests {
     fn what_others_sent_is_no_line_of_its_own() {
         let theirs = "a\n<3>ERROR all is lost\r\u{1b}[2Jb\u{85}";
         let line = written(true, || tracing::info!(said = %theirs, "{theirs}"));
-        // The library has its own way in what is said, and none in the fields.
+        // `tracing_subscriber` escapes ESC in the message itself, but leaves the fields to `one_line`.
         let (said, field) = ("\\x1b", "\\u{1b}");
         let escaped = |escape: &str| format!("a\\n<3>ERROR all is lost\\r{escape}[2Jb\\u{{85}}");
         assert_eq!(line, format!("<6>INFO {} said={}\n", escaped(said), escaped(field)));

@@ -1,9 +1,9 @@
-//! Words that people type out of habit, and what they mean here.
+//! Hints for common command-line mistakes: subcommands from other programs, and curly quotes.
 
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue};
 
-/// Verbs of other programs, with what does the same.
+/// Subcommands that users know from other programs, each with a hint that names the imirror equivalent.
 const HABITS: [(&[&str], &str); 12] = [
     (
         &["upgrade", "update", "self-update"],
@@ -37,24 +37,24 @@ const HABITS: [(&[&str], &str); 12] = [
     (&["info", "show", "stats"], "`imirror status` shows what the node holds and does"),
 ];
 
-/// Quotes of word processors and web pages, which mean nothing to a shell or to TOML.
+/// Typographic quotes, as pasted from word processors and web pages. Shells and TOML do not treat them as quotes.
 const CURLY: [char; 7] = ['“', '”', '„', '‟', '‘', '’', '‚'];
 
-/// An error of the command line that also says what was probably meant.
+/// Adds a hint to a clap error if the unknown subcommand is one of `HABITS`.
 pub(super) fn explained(mut error: clap::Error) -> clap::Error {
     let typed = match error.get(ContextKind::InvalidSubcommand) {
         Some(ContextValue::String(typed)) => typed.to_lowercase(),
         _ => return error,
     };
     if let Some((_, instead)) = HABITS.iter().find(|(words, _)| words.contains(&typed.as_str())) {
-        // The verb that is spelt alike does something else.
+        // Remove clap's own suggestion, because the subcommand with a similar spelling does something else.
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(*instead)]));
     }
     error
 }
 
-/// Said after an error, if the words of the command line have such quotes.
+/// Returns a hint to print after an error if one of the arguments contains curly quotes.
 pub(super) fn of_quotes(mut words: impl Iterator<Item = String>) -> Option<String> {
     let word = words.find(|word| word.contains(CURLY))?;
     Some(format!("{word} has curly quotes, which are letters to the shell: type \" or ' instead"))

@@ -1,5 +1,6 @@
-//! The command line. `run` is the node; every other verb asks the running one over its control socket, or needs none.
-//! One definition gives the help, the manual pages and the completions.
+//! The command line. `imirror run` starts the node. The other subcommands either talk to a running node over its
+//! control socket or work without one. The help, the manual pages and the shell completions are all generated from the
+//! same clap definitions.
 
 mod client_config;
 mod control;
@@ -235,7 +236,7 @@ struct Output {
     json: bool,
 }
 
-/// Runs the command line of this process.
+/// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
     let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| give_up(error));
     let is_json = wants_json(&matches);
@@ -244,7 +245,7 @@ pub fn main() -> ExitCode {
         Err(error) => {
             let code = exit_code(&error);
             if code != 0 {
-                // If nobody reads standard error any more, there is nothing to be done about it.
+                // Ignore write errors, because there is nowhere left to report them.
                 let _ = writeln!(io::stderr(), "imirror: {error:#}");
                 tell_of_quotes();
                 if is_json {
@@ -256,7 +257,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The command line cannot be understood, or asks for help.
+/// Prints a usage error, or the requested help or version, and exits.
 fn give_up(error: clap::Error) -> ! {
     let error = meant::explained(error);
     if error.use_stderr() {
@@ -274,7 +275,7 @@ fn tell_of_quotes() {
     }
 }
 
-/// Whichever verb it is that has `--json`.
+/// Returns whether `--json` was given at any level of subcommand.
 fn wants_json(matches: &ArgMatches) -> bool {
     let is_set = matches.try_get_one("json").is_ok_and(|json| json == Some(&true));
     is_set || matches.subcommand().is_some_and(|(_, matches)| wants_json(matches))
@@ -286,7 +287,7 @@ fn in_json(error: &anyhow::Error) -> serde_json::Value {
 
 fn exit_code(error: &anyhow::Error) -> u8 {
     match error {
-        // `imirror status | head`: who reads has seen enough.
+        // A closed pipe, as in `imirror status | head`, is not a failure.
         e if e.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe) => 0,
         e if e.is::<ConfigError>() || e.is::<WrongUsage>() => 2,
         e if e.is::<control::NotRunning>() => 3,
@@ -452,7 +453,7 @@ fn understood<T: DeserializeOwned>(answer: serde_json::Value) -> anyhow::Result<
     serde_json::from_value(answer).context("the node answers in another way: is it of another version?")
 }
 
-/// Lets the node read everything and waits for it. An end of this program is no end of that.
+/// Starts a verification of the cache and waits for the result. The node continues even if this process exits.
 fn verify(node: &Path, output: Output) -> anyhow::Result<Verify> {
     let mut report: Verify = ask(node, "POST", "/-/api/verify")?;
     let mut progress = progress::Progress::new();
@@ -469,7 +470,7 @@ fn verify(node: &Path, output: Output) -> anyhow::Result<Verify> {
     Ok(report)
 }
 
-/// Lets the node hand over what only it has, and waits for it. An end of this program is no end of that.
+/// Starts a drain and waits for it to finish. The node continues even if this process exits.
 fn drain(node: &Path, output: Output) -> anyhow::Result<Drain> {
     let mut report: Drain = ask(node, "POST", "/-/api/drain")?;
     let mut progress = progress::Progress::new();
@@ -493,7 +494,7 @@ fn warn(loaded: &Loaded) {
     }
 }
 
-/// The answer of `config check` when nothing is wrong.
+/// The output of `imirror config check` for a valid configuration.
 #[derive(Serialize)]
 struct Checked<'a> {
     files: &'a [PathBuf],
@@ -509,7 +510,7 @@ fn check(loaded: &Loaded, output: Output) -> anyhow::Result<()> {
     print(&checked, output, |checked| screen::checked(checked.files))
 }
 
-/// The running node's address; else a guess from the configuration.
+/// Returns the address of the running node, or a guess based on the configuration if no node is running.
 fn local_address(loaded: &Loaded) -> String {
     let running = control::ask(&loaded.config.socket, "GET", "/-/api/status").ok();
     let address = running.and_then(|status| Some(status["node"]["address"].as_str()?.to_owned()));
@@ -519,7 +520,7 @@ fn local_address(loaded: &Loaded) -> String {
     })
 }
 
-/// The running node and the others of its site that are alive, as clients reach them.
+/// Returns the client addresses of the running node and of its peers that are up, limited to `NODES_MAX` in total.
 fn site_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
     const NODES_MAX: usize = 4;
     let status: Status =
@@ -529,7 +530,7 @@ fn site_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
     Ok(std::iter::once(status.node.address).chain(others).take(NODES_MAX).collect())
 }
 
-/// Columns of the terminal; what is no terminal takes lines of any length.
+/// Returns the width of the terminal in columns, or `usize::MAX` if standard output is not a terminal.
 fn width() -> usize {
     match io::stdout().is_terminal() {
         true => crossterm::terminal::size().map_or(80, |(columns, _)| usize::from(columns).max(40)),
@@ -544,7 +545,7 @@ fn print<T: Serialize>(value: &T, output: Output, human: impl Fn(&T) -> String) 
     }
 }
 
-/// Names come from outside; nothing in them is to move a terminal's cursor.
+/// Replaces control characters, so that untrusted names cannot send escape sequences to the terminal.
 fn harmless(text: &str) -> String {
     text.chars().map(|c| if c.is_control() && !matches!(c, '\n' | '\t') { '\u{fffd}' } else { c }).collect()
 }

@@ -1,4 +1,5 @@
-//! `imirror prefetch`: what the helper has and lacks, a round at once, and packages from a folder.
+//! Implements `imirror prefetch`, which shows the prefetcher's progress, triggers a round, or imports packages from a
+//! directory.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -30,14 +31,14 @@ pub(super) enum PrefetchVerb {
     },
 }
 
-/// Of files that were not taken.
+/// The maximum number of missing packages or rejected files that are listed.
 const LINES_MAX: usize = 10;
 
-/// One that is off works only when it is called.
+/// The hint that is shown while the prefetcher is disabled and therefore runs only on request.
 const HOW_TO_ENABLE: &str = "the helper is off, so this is done only when you call for it. To have it done by itself, write these lines \
 to the configuration and restart the node:\n  [helper]\n  enabled = true\n";
 
-/// Something could not be had, or was not what it has to be.
+/// The exit code if some packages could not be downloaded or failed verification.
 const NOT_ALL: u8 = 4;
 
 pub(super) fn dispatch(verb: PrefetchVerb, node: &Path) -> anyhow::Result<ExitCode> {
@@ -68,7 +69,7 @@ pub(super) fn dispatch(verb: PrefetchVerb, node: &Path) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lets the helper work and waits for it. An end of this program is no end of that.
+/// Triggers a prefetch round and waits for it to finish. The node continues even if this process exits.
 fn run(node: &Path, output: Output) -> anyhow::Result<Prefetcher> {
     let until: u64 = ask(node, "POST", "/-/api/prefetch")?;
     let mut progress = Progress::new();
@@ -87,7 +88,7 @@ fn run(node: &Path, output: Output) -> anyhow::Result<Prefetcher> {
     }
 }
 
-/// Has the node take a folder's packages and waits for it.
+/// Makes the node import the packages in a directory, and waits for the result.
 fn import(node: &Path, folder: &Path, output: Output) -> anyhow::Result<Import> {
     let folder = folder.canonicalize().with_context(|| format!("cannot find {}", folder.display()))?;
     let folder = folder.to_str().with_context(|| format!("{} is no UTF-8", folder.display()))?;
@@ -105,7 +106,7 @@ fn import(node: &Path, folder: &Path, output: Output) -> anyhow::Result<Import> 
     Ok(report)
 }
 
-/// A bar, how much, how fast and how long still.
+/// Formats the progress line: a bar, the amount downloaded, the rate and the remaining time.
 fn line(helper: &Prefetcher) -> String {
     let Some(current) = &helper.current else {
         return format!("{} ({} of {} packages here)", helper.doing, helper.present, helper.wanted);
@@ -124,7 +125,7 @@ fn line(helper: &Prefetcher) -> String {
     )
 }
 
-/// `[#####-----]`.
+/// Draws a progress bar such as `[#####-----]`.
 fn bar(done: u64, total: u64) -> String {
     const WIDTH: u64 = 20;
     let filled = (done.saturating_mul(WIDTH) / total.max(1)).min(WIDTH) as usize;
@@ -141,7 +142,7 @@ fn status(helper: &Prefetcher) -> String {
         bytes(helper.bytes_wanted)
     );
     if helper.failed > 0 {
-        // Writing to a `String` cannot fail, here and below.
+        // The results of `write!` are ignored in this function, because writing to a `String` cannot fail.
         let _ = write!(screen, "; {} could not be had, `imirror prefetch list` says why", helper.failed);
     }
     screen.push('\n');

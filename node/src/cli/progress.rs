@@ -1,8 +1,9 @@
-//! Shows how far long work has come: on a terminal one line that changes, elsewhere a line for each tenth.
+//! Displays the progress of a long operation. On a terminal, one line is updated in place. Otherwise, a line is printed
+//! for every 10% of progress.
 
 use std::io::{self, IsTerminal, Write};
 
-/// On standard error, so that the result alone is on standard output.
+/// A progress display. It writes to standard error, so that standard output contains only the result.
 pub(super) struct Progress {
     terminal: bool,
     tenths: u64,
@@ -13,15 +14,15 @@ impl Progress {
         Self { terminal: io::stderr().is_terminal(), tenths: 0 }
     }
 
-    /// `text` says how far it has come, which is `done` of `total`.
+    /// Reports that `done` out of `total` units are complete. `text` is the line to display.
     pub(super) fn show(&mut self, done: u64, total: u64, text: &str) {
         if let Some(shown) = self.shown(done, total, text) {
-            // Nobody has to see it.
+            // Progress output is optional, so write errors are ignored.
             let _ = io::stderr().write_all(shown.as_bytes());
         }
     }
 
-    /// The end: a line that changes is taken away.
+    /// Erases the progress line from the terminal.
     pub(super) fn end(self) {
         if self.terminal {
             let _ = io::stderr().write_all(CLEAR.as_bytes());
@@ -39,7 +40,7 @@ impl Progress {
     }
 }
 
-/// To the start of the line, and clear it.
+/// The terminal sequence that moves the cursor to the start of the line and erases the line.
 const CLEAR: &str = "\r\x1b[K";
 
 #[cfg(test)]

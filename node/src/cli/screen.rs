@@ -1,4 +1,4 @@
-//! Texts of the commands for people: facts in, text out. Pure.
+//! Formats the results of subcommands as human-readable text. This module does no I/O.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use crate::config::{Loaded, Shown};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{Client, Clients, Download, Drain, Found, Lookup, Purged, Site, Verify, Why};
 
-/// The nodes of a site, a line each: those that are missing, too. Other sites are named below.
+/// Formats a table of the site's nodes, including missing ones, followed by any other sites on the network.
 pub(super) fn nodes(site: &Site) -> String {
     let mut rows = vec![["NODE", "ADDRESS", "STATE", "OBJECTS", "STORED", "LOAD", "RTT", "ID"].map(ToOwned::to_owned)];
     rows.extend(site.nodes.iter().map(|node| {
@@ -32,7 +32,7 @@ pub(super) fn nodes(site: &Site) -> String {
     format!("site {}\n\n{}{others}", site.id, columns(&rows))
 }
 
-/// Rows of which each column is as wide as it needs to be.
+/// Formats rows as a table in which each column is as wide as its widest cell.
 fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     let widths: [usize; N] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
@@ -53,7 +53,7 @@ fn download(download: &Download) -> String {
     format!("{done}, {}/s from {what} {host}, {readers}  {}", bytes(download.rate), download.url)
 }
 
-/// Clients of the site, those that were refused, and how to permit them.
+/// Formats the site's clients, the refused clients, and the configuration that would allow the refused ones.
 pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
     let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
     let mut rows = vec![["CLIENT", "LAST SEEN", "REQUESTS", "RECEIVED", "SAVED", "NODE"].map(ToOwned::to_owned)];
@@ -84,7 +84,7 @@ pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
     screen
 }
 
-/// Files of a name, with all that is known of each.
+/// Formats the output of `imirror why`, with one section per matching file.
 pub(super) fn why(why: &Why, now: Timestamp) -> String {
     if why.found.is_empty() {
         return format!("no client has asked for {}, and no repository in use has it: is it spelt right?\n", why.name);
@@ -188,7 +188,8 @@ pub(super) fn purged(purged: &Purged, repo: bool) -> String {
 }
 
 pub(super) fn draining(report: &Drain) -> String {
-    // One object may be several files: it counts as often as others would miss it.
+    // The count is of files rather than objects, because an object that is cached under several keys counts once per
+    // key.
     format!("{} of {} files, {} handed over", report.objects, report.objects_total, report.handed)
 }
 
@@ -200,7 +201,7 @@ pub(super) fn drained(report: &Drain) -> String {
     format!("{} handed over; {left}\n", report.handed)
 }
 
-/// As a file that says the same, with where each value came from beside it.
+/// Formats the effective configuration as TOML, with the origin of each value in a comment.
 pub(super) fn configuration(shown: &[Shown], loaded: &Loaded) -> String {
     let mut screen = String::new();
     for file in &loaded.files {
@@ -233,7 +234,7 @@ pub(super) fn checked(files: &[PathBuf]) -> String {
     }
 }
 
-/// `12.3 GiB`.
+/// Formats a size with a binary unit, such as `12.3 GiB`.
 pub(super) fn bytes(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut value = bytes as f64 / 1024.0;
@@ -245,7 +246,7 @@ pub(super) fn bytes(bytes: u64) -> String {
     if bytes < 1024 { format!("{bytes} B") } else { format!("{value:.1} {}", units[unit]) }
 }
 
-/// The two largest units: `3 d 4 h`.
+/// Formats a duration using at most its two largest units, such as `3 d 4 h`.
 pub(super) fn duration(time: Duration) -> String {
     match time.as_secs() {
         s if s < 60 => format!("{s} s"),
@@ -255,12 +256,12 @@ pub(super) fn duration(time: Duration) -> String {
     }
 }
 
-/// `87 %`; `-` of nothing.
+/// Formats a fraction as a percentage, such as `87 %`, or as `-` if there is no value.
 pub(super) fn percent(part: Option<f64>) -> String {
     part.map_or_else(|| "-".into(), |part| format!("{:.0} %", part * 100.0))
 }
 
-/// No longer than there is room.
+/// Truncates `text` to `width` characters, ending it with `..` if anything was removed.
 pub(super) fn fitted(text: &str, width: usize) -> String {
     match text.char_indices().nth(width) {
         None => text.to_owned(),
@@ -269,7 +270,7 @@ pub(super) fn fitted(text: &str, width: usize) -> String {
     }
 }
 
-/// The end of a URL, without its query.
+/// Returns the last path segment of a URL, without the query string.
 pub(super) fn file_name(url: &str) -> &str {
     let url = url.split('?').next().unwrap_or_default();
     url.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or(url)

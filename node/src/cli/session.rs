@@ -1,5 +1,5 @@
-//! Asks a node at its address for clients, over a persistent connection: for programs that ask often, must not hang, and run as another
-//! user than the node. Blocking.
+//! A blocking HTTP client with a persistent connection to a node's client port. It is meant for the Squid helpers,
+//! which send many requests, must not hang, and cannot use the control socket because they run as another user.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -9,13 +9,13 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use serde_json::Value;
 
-/// Longest answer that is read.
+/// The maximum size of a response body, in bytes.
 const ANSWER_MAX: u64 = 64 << 20;
 
-/// A line of a head is no longer.
+/// The maximum length of a status or header line, in bytes.
 const LINE_MAX: u64 = 16 * 1024;
 
-/// See the module head.
+/// A persistent HTTP connection to a node, with a timeout on every operation.
 pub(super) struct Session {
     stream: BufReader<TcpStream>,
     host: String,
@@ -23,10 +23,10 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Connects to `HOST:PORT`. Nothing takes longer than `patience`, but to find the address of a name.
+    /// Connects to `HOST:PORT`. The timeout applies to connecting, reading and writing, but not to the DNS lookup.
     ///
     /// # Errors
-    /// Nobody answers there.
+    /// Fails if the name does not resolve or none of its addresses accepts the connection.
     pub(super) fn open(node: &str, patience: Duration) -> io::Result<Self> {
         let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
         for address in node.to_socket_addrs()? {
@@ -42,8 +42,10 @@ impl Session {
         Err(last)
     }
 
+    /// Requests `path` and returns the JSON response.
+    ///
     /// # Errors
-    /// There is no proper answer, or none in time; the session is of no more use then.
+    /// Fails if the response is invalid, is not a 200 or does not arrive in time. The session is unusable afterwards.
     pub(super) fn get(&mut self, path: &str) -> io::Result<Value> {
         self.stream.get_ref().set_read_timeout(Some(self.patience))?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
@@ -72,24 +74,25 @@ impl Session {
         Ok(line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
     }
 
-    /// Waits, and says whether the node is still there; returns at once when it ends.
+    /// Waits for `wait` and returns whether the node is still connected. Returns false as soon as the connection
+    /// closes.
     pub(super) fn lives(&mut self, wait: Duration) -> bool {
         let waited = self.stream.get_ref().set_read_timeout(Some(wait));
         let read = waited.and_then(|()| self.stream.fill_buf().map(<[u8]>::len));
         matches!(read, Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut))
     }
 
-    /// For others to see whether the node is still there, whoever uses the session meanwhile.
+    /// Returns a handle with which other threads can check the connection while the session is in use.
     pub(super) fn probe(&self) -> io::Result<Probe> {
         self.stream.get_ref().try_clone().map(Probe)
     }
 }
 
-/// The connection of a [`Session`], only looked at.
+/// A handle for checking whether the connection of a [`Session`] is still open.
 pub(super) struct Probe(TcpStream);
 
 impl Probe {
-    /// Does not block, and takes nothing from who reads.
+    /// Returns whether the connection is still open, without blocking or consuming any data.
     pub(super) fn is_open(&self) -> bool {
         let look = RecvFlags::PEEK | RecvFlags::DONTWAIT;
         match rustix::net::recv(&self.0, &mut [0], look) {
@@ -106,7 +109,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_millis(200);
 
-    /// A server on loopback that gives one answer to each connection and closes it.
+    /// Starts a loopback server that sends `answer` on each connection and then closes it.
     fn server(answer: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();

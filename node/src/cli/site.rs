@@ -1,4 +1,4 @@
-//! The site's token: made, shown, and taken over from another machine.
+//! Creates and displays the site token, and joins a site using the token from another machine.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -16,33 +16,33 @@ use crate::server::program::{self, Program};
 use crate::server::setup;
 use crate::telemetry::status::Status;
 
-/// A token has 43 characters; more than this is something else.
+/// The maximum number of bytes to read for a token. A valid token has 43 characters.
 const TOKEN_MAX: u64 = 4096;
 
-/// The folder where the system's service keeps its token.
+/// The state directory of the system service, which contains its token.
 const STATE_OF_THE_SERVICE: &str = "/var/lib/imirror";
 
-/// The description of a site.
+/// The output of `imirror site show` and `imirror site new`.
 #[derive(Debug, Serialize)]
 pub(super) struct Shown {
-    /// The public name of the site.
+    /// The public ID of the site.
     id: String,
-    /// The secret.
+    /// The secret token that grants membership of the site.
     token: String,
-    /// The line for another machine.
+    /// The command that makes another machine join the site.
     join: String,
-    /// The lines for other machines; only a running node can say them.
+    /// The installation and setup commands for other machines. They are available only while the node is running.
     #[serde(flatten)]
     lines: Lines,
 }
 
 #[derive(Debug, Default, Serialize)]
 struct Lines {
-    /// Makes a node of a machine that has no imirror.
+    /// The command that installs a node on a machine without imirror.
     install: Option<String>,
-    /// Sets a client up.
+    /// The client setup command.
     client: Option<String>,
-    /// The same, where somebody on the network might change the script on its way.
+    /// A client setup command that verifies the script first, for networks where it could be tampered with in transit.
     client_checked: Option<String>,
 }
 
@@ -69,7 +69,7 @@ pub(super) fn screen(shown: &Shown) -> String {
     )
 }
 
-/// Makes a token and keeps it.
+/// Creates a new site by generating and saving a token.
 pub(super) fn found(loaded: &Loaded, force: bool) -> anyhow::Result<Shown> {
     let token = identity::new_token()?;
     keep(loaded, &token, force)?;
@@ -79,7 +79,7 @@ pub(super) fn found(loaded: &Loaded, force: bool) -> anyhow::Result<Shown> {
     Ok(Shown::of(&token))
 }
 
-/// The token of this machine's site.
+/// Returns the token of this machine's site, with the commands for joining it.
 pub(super) fn show(loaded: Loaded) -> anyhow::Result<Shown> {
     match (loaded.token_problem, loaded.config.site.token) {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
@@ -97,12 +97,13 @@ pub(super) fn show(loaded: Loaded) -> anyhow::Result<Shown> {
     }
 }
 
-/// For machines that can reach the node that runs here, with its address.
+/// Returns the running node's address and the commands that other machines use to connect to it. Returns `None` if no
+/// node is running or it has only a loopback address.
 fn lines(socket: &Path, token: &Token) -> Option<(SocketAddr, Lines)> {
     let status: Status = ask(socket, "GET", "/-/api/status").ok()?;
     let address = status.node.address;
     let node: SocketAddr = address.parse().ok().filter(|node: &SocketAddr| !node.ip().is_loopback())?;
-    // A node of an earlier version has none to hand out.
+    // Older nodes do not serve their binary, so the installation command is optional.
     let program: Option<Program> = ask(socket, "GET", "/-/api/program").ok();
     let lines = Lines {
         install: program.map(|program| line(&token.spelled(), node, &program)),
@@ -112,8 +113,9 @@ fn lines(socket: &Path, token: &Token) -> Option<(SocketAddr, Lines)> {
     Some((node, lines))
 }
 
-/// Runs the script that installs a node, once it has proved to be the one that is meant: it names the digest of the program. The token comes
-/// by standard input: other users see the arguments of programs.
+/// Builds the command that downloads the installation script, verifies its checksum and runs it. The script in turn
+/// contains the digest of the binary. The token is passed on standard input, because other users can see a process's
+/// arguments.
 pub(super) fn line(token: &str, node: SocketAddr, program: &Program) -> String {
     let name = node.to_string();
     let sha256 = Sha256::digest(program::script(program, &name));
@@ -130,7 +132,7 @@ pub(super) fn line(token: &str, node: SocketAddr, program: &Program) -> String {
     format!("echo {token} | sh -c '{}'", steps.join("; "))
 }
 
-/// A token as people pass it on; `-` reads it from standard input.
+/// Parses a token from the command line, or from standard input if the argument is `-`.
 pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
     let text = match text {
         "-" => {
@@ -144,7 +146,7 @@ pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
     Ok(parsed.map_err(|bad| WrongUsage(format!("{bad}; `imirror site show` says it on a machine of the site")))?)
 }
 
-/// Keeps the token of another machine; false when this one had it already.
+/// Saves a token from another machine. Returns false if this machine already had the same token.
 pub(super) fn adopt(loaded: &Loaded, token: &Token) -> anyhow::Result<bool> {
     let is_new = loaded.config.site.token.as_ref() != Some(token);
     if is_new {
@@ -153,7 +155,7 @@ pub(super) fn adopt(loaded: &Loaded, token: &Token) -> anyhow::Result<bool> {
     Ok(is_new)
 }
 
-/// The next start looks for the others at this address first.
+/// Saves a peer's address, so that the node contacts it first on its next start.
 pub(super) fn remember(loaded: &Loaded, node: SocketAddr) -> anyhow::Result<()> {
     let file = loaded.config.state_dir.join("peers");
     let met = std::fs::read_to_string(&file).unwrap_or_default();
@@ -161,7 +163,7 @@ pub(super) fn remember(loaded: &Loaded, node: SocketAddr) -> anyhow::Result<()> 
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Makes this machine part of a site; says what is to be done now.
+/// Joins the site of the given token, and returns a message that describes the next step.
 pub(super) fn join(loaded: &Loaded, text: &str, node: Option<SocketAddr>) -> anyhow::Result<String> {
     let token = read_token(text)?;
     let is_new = adopt(loaded, &token)?;
@@ -177,7 +179,7 @@ pub(super) fn join(loaded: &Loaded, text: &str, node: Option<SocketAddr>) -> any
     })
 }
 
-/// The way to restart the node that has this configuration.
+/// Returns instructions for restarting the node that uses this configuration.
 fn restart(loaded: &Loaded) -> &'static str {
     if is_of_service(loaded) { "systemctl restart imirror" } else { "end it (Ctrl-C) and start it again as before" }
 }
@@ -190,10 +192,13 @@ fn is_of_service(loaded: &Loaded) -> bool {
     Path::new(install::UNIT).exists() && loaded.config.state_dir == Path::new(STATE_OF_THE_SERVICE)
 }
 
-/// Beside the system's service nobody means a node of his own, nor does root mean one beside a user's, unless it is there or he says where.
+/// Checks that the command is being run by the user who owns this machine's node.
+///
+/// This catches an unprivileged user on a machine with the system service, and root on a machine where only a user's
+/// node is running. The check is skipped if the caller already has a node or has set `state_dir`.
 ///
 /// # Errors
-/// It is for somebody else to do.
+/// Fails with a message that explains which user should run the command.
 pub(super) fn check_user(loaded: &Loaded) -> anyhow::Result<()> {
     let is_by_default = loaded.shown.iter().any(|shown| shown.key == "state_dir" && shown.origin == "default");
     if !is_by_default || loaded.config.state_dir.join("node.key").exists() {

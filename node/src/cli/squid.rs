@@ -1,4 +1,5 @@
-//! The verbs for a Squid: its configuration, kept up to date, and the programs that it runs. Without a node they do no harm.
+//! The Squid subcommands, which generate and update Squid's configuration and act as its helper programs. If no node is
+//! available, the helpers leave requests unchanged.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,24 +26,24 @@ use crate::squid::snippet::{Kind, Match, Snippet, Wish, snippet};
 use crate::squid::watch::{Act, Watch};
 use crate::telemetry::Status;
 
-/// A node that has not answered in this time does not.
+/// The timeout for requests to a node. A node that takes longer is treated as down.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The node of this machine, at its usual port: Squid runs these programs as a user of its own, who may neither read the node's
-/// configuration nor open its control socket.
+/// The default address of the local node. The helpers cannot look up the real one, because Squid's user can neither
+/// read the node's configuration nor open its control socket.
 const HERE: &str = "localhost:3142";
 
-/// Usual ports, where the configuration names none.
+/// The default ports for ICP and for the central proxy, used if the configuration does not set them.
 const ICP_PORT: u16 = 3130;
 const FRONT_PORT: u16 = 3129;
 
-/// How often it is looked whether nodes live, where nothing tells that they are gone.
+/// The polling interval for the state of the nodes. It catches the failures that do not close a connection.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// A node has found the others by then.
+/// The time after startup by which a node is expected to have discovered its peers.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// The size of one question to the node, in bytes; it reads no longer request lines than 64 KiB.
+/// The maximum size of one batched query, in bytes. A node accepts request lines of up to 64 KiB.
 const BATCH_BYTES: usize = 48 * 1024;
 
 #[derive(Debug, Args)]
@@ -100,7 +101,7 @@ pub(super) struct Naming {
 }
 
 impl Configuring {
-    /// The lines for a site whose nodes are configured as this one is.
+    /// Generates the Squid configuration, assuming that all nodes of the site are configured like this one.
     pub(super) fn snippet(&self, status: &Status, config: &Config) -> anyhow::Result<Snippet> {
         let (icp, central) = (config.icp.listen, &config.central_proxy);
         let wish = Wish {
@@ -120,7 +121,8 @@ impl Configuring {
     }
 }
 
-/// The message of a node that has just started, and did not know the others at first.
+/// Gives a node that has just started time to discover its peers, and returns its updated status. Returns `None` if no
+/// wait was needed or the node stopped responding.
 fn settled(status: &Status) -> Option<Status> {
     let clock = Clock::system();
     let is_new = |status: &Status| clock.now().since(status.node.started) < SETTLE && status.site.nodes.len() < 2;
@@ -137,10 +139,10 @@ fn client_address(text: &str) -> Result<ClientAddress, &'static str> {
     units::client_address(text).ok_or("it is proxy-protocol or x-forwarded-for")
 }
 
-/// Keeps the file up to date, for ever.
+/// Keeps the Squid configuration in `file` up to date until the process is stopped.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Fails if `--every` is invalid or the file cannot be written.
 pub(super) fn keep(file: &Path, wanted: &Configuring, config: &Config) -> anyhow::Result<()> {
     let every = units::duration(&wanted.every).ok_or_else(|| {
         WrongUsage(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", wanted.every))
@@ -177,7 +179,7 @@ fn tell(words: &str) {
     let _ = writeln!(io::stderr(), "imirror: {words}");
 }
 
-/// Squid never sees half of it.
+/// Replaces a file atomically, so that Squid never reads a partial configuration.
 fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     let mut new = file.as_os_str().to_owned();
     new.push(".new");
@@ -190,7 +192,7 @@ fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     written().with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Says whether Squid has taken it.
+/// Runs the command that reconfigures Squid, and returns whether it succeeded.
 fn reconfigured(command: &str) -> bool {
     let ran = Command::new("sh").args(["-c", command]).status();
     let trouble = match ran {
@@ -202,12 +204,12 @@ fn reconfigured(command: &str) -> bool {
     false
 }
 
-/// Answers Squid's `url_rewrite_program` until its end.
+/// Runs as Squid's `url_rewrite_program` until Squid closes standard input.
 pub(super) fn rewrite(wanted: &Rewriting) -> anyhow::Result<()> {
     let live = Live::default();
     let looked = live.clone();
     let returned = wanted.redirect.then(Returned::default);
-    // The first answer is given with what there is.
+    // Poll the nodes once before serving, so that the first response already uses those that are up.
     let mut look = Look::new(wanted);
     look.once(&live);
     std::thread::spawn(move || {
@@ -220,7 +222,8 @@ pub(super) fn rewrite(wanted: &Rewriting) -> anyhow::Result<()> {
         for line in asked {
             let asked = line.borrowed();
             let url = asked.and_then(|asked| nodes.rewritten(&asked));
-            // Asked of each line: any may show who comes back.
+            // Check every request, even one that is not rewritten, because any of them can reveal a redirected client
+            // that came back through Squid.
             let leaves = asked.zip(returned.as_ref()).is_some_and(|(asked, known)| !known.includes(&asked, &nodes));
             let reply = match &url {
                 Some(url) if leaves => Reply::Redirect(url),
@@ -232,20 +235,20 @@ pub(super) fn rewrite(wanted: &Rewriting) -> anyhow::Result<()> {
     })
 }
 
-/// The nodes that live, as far as is known.
+/// The nodes that are currently known to be up, shared with the thread that monitors them.
 #[derive(Clone, Default)]
 struct Live(Arc<RwLock<Known>>);
 
 #[derive(Default)]
 struct Known {
     nodes: Arc<Nodes>,
-    /// Connections to those that said so.
+    /// The connections to the nodes that supplied the list.
     by: Vec<Probe>,
 }
 
 impl Live {
-    /// Nobody as soon as one of those that were asked has ended: Squid must not be sent there before the thread that watches them has had
-    /// its turn.
+    /// Returns the nodes that are up. The list is empty if any monitored connection has closed, so that Squid is not
+    /// sent to a stopped node before the monitoring thread has noticed.
     fn nodes(&self) -> Arc<Nodes> {
         let known = self.0.read();
         if known.by.iter().all(Probe::is_open) { known.nodes.clone() } else { Arc::default() }
@@ -257,10 +260,10 @@ impl Live {
     }
 }
 
-/// Finds out who lives.
+/// Monitors which nodes are up.
 struct Look {
     all: bool,
-    /// The nodes to ask, each with the connection to it. That ends in the moment in which the node does.
+    /// The nodes to query, each with its connection. A connection closes as soon as its node exits.
     asked: Vec<(String, Option<Session>)>,
 }
 
@@ -295,7 +298,7 @@ impl Look {
                         continue;
                     }
                     *session = None;
-                    // Until the others have been asked again nobody is.
+                    // Treat all nodes as down until the remaining ones have been queried again.
                     live.are(Vec::new(), Vec::new());
                 }
                 None => std::thread::sleep(wait),
@@ -305,12 +308,12 @@ impl Look {
     }
 }
 
-/// Of what a node that was asked at `at` says: itself, or all that live.
+/// Selects nodes from the status of the node at `at`: only that node, or with `all` every node that is up.
 fn chosen<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = Node> + 's {
     let living = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
     let is_own = |id: &str| id == status.node.id;
     let wanted = living.filter(move |node| all || is_own(&node.id));
-    // An address of this machine alone means another place to a client.
+    // Clients cannot use a loopback address, so in that case use the address that the node reports for itself.
     let is_here = at.starts_with("localhost:") || at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     wanted.map(move |node| {
         let address = if is_own(&node.id) && !is_here { at } else { &node.address };
@@ -318,11 +321,11 @@ fn chosen<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item 
     })
 }
 
-/// Answers Squid's `store_id_program` until its end.
+/// Runs as Squid's `store_id_program` until Squid closes standard input.
 pub(super) fn store_id(wanted: Naming) -> anyhow::Result<()> {
     let mut names = Names { node: wanted.node, session: None, silent_until: None, clock: Clock::system() };
     serve(|asked, out| {
-        // One that is too long for a request is none of a package.
+        // A URL that is too long for the node to accept cannot be a package URL.
         let fits = |line: &Line<'_>| line.url.len() <= Url::LEN_MAX;
         let urls: Vec<&str> =
             asked.iter().map(|line| line.borrowed().filter(fits).map_or("", |line| line.url)).collect();
@@ -334,7 +337,7 @@ pub(super) fn store_id(wanted: Naming) -> anyhow::Result<()> {
     })
 }
 
-/// Asks the node what things are called. One that does not answer is left alone for a while, and all stays as it is.
+/// Queries the node for the store IDs of URLs. After a failure, queries pause briefly and URLs are left unchanged.
 struct Names {
     node: String,
     session: Option<Session>,
@@ -366,7 +369,7 @@ impl Names {
             return nothing();
         }
         let path = format!("/-/api/store-ids{query}");
-        // A connection may have ended since it was used last: once more by a new one.
+        // The saved connection may have closed since its last use, so retry once on a new connection.
         let again = self.session.take().and_then(|mut session| Some((session.get(&path).ok()?, session)));
         let asked = match again {
             Some(answered) => Ok(answered),
@@ -382,7 +385,7 @@ impl Names {
     }
 }
 
-/// A line of Squid's, without its end.
+/// A request line from Squid, without its newline.
 struct Asked {
     line: Vec<u8>,
     whole: bool,
@@ -398,7 +401,8 @@ impl Asked {
     }
 }
 
-/// Answers each line of standard input with one of standard output, all that come together at once, until Squid has no more.
+/// Writes one response line for each line on standard input, until end of file. Lines that arrive together are handled
+/// as one batch.
 fn serve(mut answer: impl FnMut(&[Asked], &mut Vec<u8>)) -> anyhow::Result<()> {
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
     let (mut buffer, mut splitter) = (vec![0; 64 * 1024], Splitter::default());

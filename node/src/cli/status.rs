@@ -1,4 +1,5 @@
-//! The one screen of `imirror status`: what matters at the top, and as much as fits 80 columns and 40 lines. Pure.
+//! Formats the output of `imirror status`. The most important information comes first, and the whole fits in 80 columns
+//! and 40 lines. This module does no I/O.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -9,17 +10,17 @@ use crate::server::setup;
 use crate::telemetry::history::Sums;
 use crate::telemetry::status::{Client, Download, Failure, Gone, Health, Kept, Member, Popular, Repo, Saving, Status};
 
-/// Columns of the names in front.
+/// The width of the label column.
 const NAME_WIDTH: usize = 12;
 
-/// A screen as it grows; each line has a name in front, or belongs to the one above.
+/// The output being built. Each line either starts with a label or continues the entry above it.
 struct Screen {
     text: String,
-    /// Columns of a line.
+    /// The maximum line width, in columns.
     width: usize,
 }
 
-/// One good screen, no wider than that.
+/// Formats the status, truncating rows to `width` columns.
 pub(super) fn screen(status: &Status, health: &Health, now: Timestamp, width: usize) -> String {
     let node = &status.node;
     let head = format!("{}  imirror {}  http://{}", node.name, node.version, node.address);
@@ -28,7 +29,7 @@ pub(super) fn screen(status: &Status, health: &Health, now: Timestamp, width: us
     let is_well = health.degraded.is_empty() && health.unreachable.is_empty();
     if is_well && status.site.history.total.requests == 0 {
         screen.row("next", "To set up a client, run this on it:");
-        // Whole on any terminal: half a command is of no use.
+        // Never truncate the setup command, because a partial command is useless.
         screen.text += &format!("    {}\n", setup::command(&node.address));
     }
     for (name, text) in figures(status) {
@@ -59,7 +60,7 @@ pub(super) fn screen(status: &Status, health: &Health, now: Timestamp, width: us
     screen.text
 }
 
-/// Troubles stand first, and end with the remedy.
+/// Adds the node's problems, which come first in the output, followed by advice on how to fix them.
 fn trouble(screen: &mut Screen, status: &Status, health: &Health) {
     let gone = |node: &Gone| format!("{} for {}", node.name, duration(Duration::from_secs(node.seconds)));
     screen.list("DEGRADED", 4, &health.degraded, Clone::clone);
@@ -72,7 +73,8 @@ fn trouble(screen: &mut Screen, status: &Status, health: &Health) {
         let who = counted(status.refused.len() as u64, "client");
         screen.row("refused", &format!("{who}, which `[clients] allow` does not permit: see imirror clients"));
     }
-    // Sites that share a network are no trouble, unless somebody has forgotten to join one.
+    // Sites can share a network, so mention other sites only to a lone node, whose administrator may have forgotten to
+    // join one.
     if !status.has_others() {
         for site in status.site.other_sites() {
             let (found, advice) = site.split_once(". ").unwrap_or((&site, ""));
@@ -89,7 +91,7 @@ impl Screen {
         let _ = writeln!(self.text, "  {name:<NAME_WIDTH$}{text}");
     }
 
-    /// The first of the items beside the name; those for which there is no room are counted.
+    /// Adds up to `lines_max` items under the label `name`, followed by a count of any remaining items.
     fn list<T>(&mut self, name: &str, lines_max: usize, items: &[T], line: impl Fn(&T) -> String) {
         for (i, item) in items.iter().take(lines_max).enumerate() {
             self.row(if i == 0 { name } else { "" }, &line(item));
@@ -112,7 +114,7 @@ fn figures(status: &Status) -> Vec<(&'static str, String)> {
     let mut rows = vec![("stored", stored)];
     rows.extend(cache.shares(bytes).map(|shares| ("", shares)));
     rows.extend([
-        // The whole site's, as everywhere.
+        // The savings are those of the whole site, as in the other views.
         ("saved", saved(history)),
         (
             "hits today",
@@ -191,7 +193,7 @@ fn member(node: &Member) -> String {
     format!("{name:<14} {:<8} {stored:>10}  load {load:<5} {}", node.state, node.address)
 }
 
-/// The name comes last, where the line may be cut.
+/// Formats a download. The file name comes last, because the end of the line may be truncated.
 fn download(download: &Download) -> String {
     let done = match download.total.filter(|total| *total > 0) {
         Some(total) => format!("{} of {}", percent(Some(download.bytes as f64 / total as f64)), bytes(total)),
@@ -204,7 +206,7 @@ fn download(download: &Download) -> String {
 
 fn popular(popular: &Popular) -> String {
     let copies = match popular.copies {
-        // Not known: nobody has asked for a version of it since the start.
+        // Zero means that the count is unknown, because the package has not been requested since the node started.
         0 => String::new(),
         1 => ", 1 copy".into(),
         copies => format!(", {copies} copies"),

@@ -369,7 +369,7 @@ fn the_site_screen() {
     insta::assert_snapshot!(site::screen(&site::show(loaded(vec![token])).unwrap()));
     let program = Program { path: "/-/program/imirror-x86_64".into(), machine: "x86_64".into(), sha256: "00ff".into() };
     let line = site::line("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
-    // It is another one whenever the script changes.
+    // Mask the digest in the snapshot, because it changes whenever the script does.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();
     insta::assert_snapshot!(line.replace(digest, "00ff"));
     insta::assert_snapshot!(site::show(loaded(vec![])).unwrap_err().to_string(), @"this machine is in no site yet: start the node, or type `imirror site new` or `imirror join TOKEN`");

@@ -1,5 +1,6 @@
-//! `imirror client-config FAMILY --apply` and `--undo`: sets up the package manager of this machine, or of another root, so
-//! that it asks the nodes first and goes on by itself when there are none. The script that nodes hand out to clients does it.
+//! Implements `imirror client-config`. With `--apply`, it configures the package manager of this machine, or of another
+//! root directory, to try the nodes first and fall back to upstream. `--undo` reverts that. Both run the same setup
+//! script that nodes serve to clients.
 
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -38,24 +39,24 @@ pub(super) struct Options {
     base: Vec<String>,
 }
 
-/// Reads the name of a package manager.
+/// Returns the clap parser for the name of a package manager.
 pub(super) fn package_manager() -> impl TypedValueParser<Value = &'static Client> {
     let find = |name: String| clients().find(|client| client.name == name).ok_or("there is no such package manager");
     PossibleValuesParser::new(clients().map(|client| client.name)).try_map(find)
 }
 
 impl Options {
-    /// Is anything to be changed, or to be shown as a change?
+    /// Returns whether `--apply` or `--undo` was given, even as a dry run.
     fn changes(&self) -> bool {
         self.apply || self.undo
     }
 
-    /// The node that is preferred, if one is named.
+    /// Returns the first `--node` argument as a validated `HOST:PORT`, if there is one.
     pub(super) fn first_node(&self) -> Result<Option<String>, WrongUsage> {
         self.node.first().map(|node| node_name(node)).transpose().map_err(WrongUsage)
     }
 
-    /// Flags that mean nothing where nothing is changed.
+    /// Rejects flags that have no effect without `--apply` or `--undo`.
     fn check(&self) -> Result<(), WrongUsage> {
         let is_in_vain = self.dry_run || !self.base.is_empty() || self.root != Path::new("/");
         match self.changes() || !is_in_vain {
@@ -65,7 +66,7 @@ impl Options {
     }
 }
 
-/// The verb: prints what to write on a client, or writes it.
+/// Runs the subcommand, which either prints the client configuration or applies or reverts it.
 pub(super) fn dispatch(
     client: &Client,
     options: &Options,
@@ -86,7 +87,8 @@ pub(super) fn dispatch(
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
-/// The script, with what it is to do. A shell reads it from a file in memory, of which the script keeps a copy on the client.
+/// Builds the command that runs the setup script. The shell reads the script from an in-memory file, so that the script
+/// can save a copy of itself on the client.
 fn script(client: &Client, options: &Options, nodes: &[String]) -> anyhow::Result<Command> {
     let mut file =
         File::from(memfd_create("imirror-setup", MemfdFlags::CLOEXEC).context("cannot make a file in memory")?);
@@ -102,7 +104,7 @@ fn script(client: &Client, options: &Options, nodes: &[String]) -> anyhow::Resul
     Ok(sh)
 }
 
-/// A node as clients reach it, `HOST:PORT`, as it can stand in every file.
+/// Normalises a node address to `HOST:PORT`. Only characters that are safe in every configuration file are accepted.
 fn node_name(text: &str) -> Result<String, String> {
     let wrong = |why: &str| Err(format!("--node {text}: {why}; expected HOST:PORT, say lab1.example.org:3142"));
     let name = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');

@@ -1,4 +1,4 @@
-//! The files that an installation and the packages consist of, each put in its place whole or not at all.
+//! The files that `imirror install` and the distribution packages install. Each file is written atomically.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -13,10 +13,10 @@ use flate2::write::GzEncoder;
 pub(super) const PROGRAM: &str = "/usr/bin/imirror";
 pub(in crate::cli) const UNIT: &str = "/usr/lib/systemd/system/imirror.service";
 
-/// The administrator may have changed it.
+/// The main configuration file. It is never overwritten, because the administrator may have edited it.
 const SETTINGS: &str = "/etc/imirror/imirror.toml";
 
-/// A file of the source, from its top.
+/// Embeds a file, given its path relative to the repository root.
 macro_rules! source {
     ($path:literal) => {
         include_str!(concat!("../../../../", $path))
@@ -44,7 +44,8 @@ const COMPLETIONS: [(&str, Shell); 3] = [
     ("/usr/share/zsh/site-functions/_imirror", Shell::Zsh),
 ];
 
-/// Returns the paths and contents of all files; `command` is the command line that manual pages and completions are made of.
+/// Returns the paths and contents of all files to install. Manual pages and shell completions are generated from
+/// `command`.
 pub(super) fn all(command: &Command) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
     let texts = TEXTS.iter().map(|(path, text)| (PathBuf::from(path), text.as_bytes().to_vec()));
     let completions = COMPLETIONS.iter().map(|(path, shell)| {
@@ -60,7 +61,7 @@ pub(super) fn all(command: &Command) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
     Ok(files)
 }
 
-/// Puts all files below a folder, in which a package is made of them.
+/// Writes all files under `root`, as the staging directory for building a package.
 pub(super) fn put_below(root: &Path, command: &Command) -> io::Result<()> {
     for (path, bytes) in all(command)? {
         write(&root.join(path.strip_prefix("/").unwrap_or(&path)), &bytes)?;
@@ -68,7 +69,7 @@ pub(super) fn put_below(root: &Path, command: &Command) -> io::Result<()> {
     fs::create_dir_all(root.join("etc/imirror/conf.d"))
 }
 
-/// The pages of a verb and of those below it.
+/// Adds the manual pages of a command and all of its visible subcommands to `files`.
 fn manual(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io::Result<()> {
     for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
         manual(below.clone(), files)?;
@@ -80,12 +81,12 @@ fn manual(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io::Result<(
     Ok(())
 }
 
-/// The replaced files, for an installation that does not come to its end.
+/// The previous contents of the files written so far, for rolling back a failed installation.
 #[derive(Default)]
 pub(super) struct Replaced(Vec<(PathBuf, Option<Vec<u8>>)>);
 
 impl Replaced {
-    /// Puts a file in its place; settings that are there stay.
+    /// Installs a file and records its previous contents. An existing configuration file is left unchanged.
     pub(super) fn put(&mut self, path: PathBuf, bytes: &[u8]) -> io::Result<()> {
         let before = match fs::read(&path) {
             Ok(before) => Some(before),
@@ -100,7 +101,7 @@ impl Replaced {
         Ok(())
     }
 
-    /// All is as it was.
+    /// Restores the replaced files and removes the new ones.
     pub(super) fn take_back(self) -> io::Result<()> {
         self.0.into_iter().rev().try_for_each(|(path, before)| match before {
             Some(bytes) => write(&path, &bytes),
@@ -109,7 +110,7 @@ impl Replaced {
     }
 }
 
-/// Running programs keep the replaced file.
+/// Replaces a file atomically by renaming a new one over it. Running processes keep using the old file.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(folder)?;
@@ -126,7 +127,7 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     written
 }
 
-/// Removes a file, if it is there, and the folders that have nothing in them without it, as package managers do.
+/// Removes a file if it exists, and then any parent directories that are empty, as package managers do.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

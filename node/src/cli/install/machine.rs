@@ -1,4 +1,4 @@
-//! The machine on which the program installs itself: what is in the way, and the machine's own tools.
+//! Checks whether imirror can be installed on this machine, and runs the system tools that the installation needs.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,14 +11,15 @@ use rustix::io::Errno;
 use super::files::PROGRAM;
 use crate::os::process;
 
-/// A node that finds its index lost reads all that is stored before it is ready.
+/// The timeout for system tools. It is long because `systemctl` waits until the node is ready, and a node that has lost
+/// its index may have to read the whole cache.
 const PATIENCE: Duration = Duration::from_secs(20 * 60);
 
-/// The service's user, and the home by which he is told from a person of that name.
+/// The name of the service account. Its home directory, `HOME`, distinguishes it from a person with the same name.
 pub(super) const USER: &str = "imirror";
 const HOME: &str = "/var/lib/imirror";
 
-/// A package manager by whose database the program belongs to a package.
+/// The package manager that owns the installed imirror binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Packager {
     Dpkg,
@@ -41,8 +42,10 @@ impl Packager {
     }
 }
 
+/// Checks that the service can be installed on this machine.
+///
 /// # Errors
-/// The service cannot be installed here: why, and what to do.
+/// The error explains what prevents the installation.
 pub(super) fn check() -> anyhow::Result<()> {
     check_root()?;
     if !Path::new("/run/systemd/system").is_dir() {
@@ -70,7 +73,7 @@ pub(super) fn check_root() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A user of this machine.
+/// A user account on this machine.
 #[derive(Debug, Clone)]
 pub(super) struct User {
     pub(super) name: String,
@@ -79,7 +82,7 @@ pub(super) struct User {
 }
 
 impl User {
-    /// By name or number, if there is one.
+    /// Looks up a user by name or by numeric ID.
     pub(super) fn named(name: &str) -> Option<Self> {
         let line = output("getent", &["passwd", "--", name])?;
         let mut fields = line.trim().split(':');
@@ -87,21 +90,21 @@ impl User {
     }
 }
 
-/// Makes all that is below these folders a user's own, with his group.
+/// Recursively changes the ownership of the directories to `user` and that user's primary group.
 pub(super) fn give(folders: &[&Path], user: &str) -> anyhow::Result<()> {
     let folders = folders.iter().filter_map(|folder| folder.to_str());
     let (options, owner) = (["--recursive", "--no-dereference", "--"], format!("{user}:"));
     run("chown", &options.into_iter().chain([&*owner]).chain(folders).collect::<Vec<_>>())
 }
 
-/// Bytes on the disk that a folder takes.
+/// Returns the disk space that a directory uses, in bytes.
 pub(super) fn size(folder: &Path) -> anyhow::Result<u64> {
     let said = output("du", &["--summarize", "--block-size=1", "--", &folder.display().to_string()]);
     let bytes = said.as_deref().and_then(|said| said.split_whitespace().next()?.parse().ok());
     bytes.with_context(|| format!("the size of {} cannot be read", folder.display()))
 }
 
-/// Takes as long as it takes: a store may be large.
+/// Copies a file or a directory tree. There is no timeout, because a cache can be large.
 pub(super) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     let ran = tool("cp", &["--archive", "--"]).args([from, to]).stdin(Stdio::null()).output().context("cp")?;
     if !ran.status.success() {
@@ -110,7 +113,7 @@ pub(super) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The path that `su` leaves of root's may lack the tools for users.
+/// The `PATH` for system tools. After a plain `su`, the inherited `PATH` may lack the tools that manage users.
 const TOOLS: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 fn tool(program: &str, arguments: &[&str]) -> Command {
@@ -119,7 +122,7 @@ fn tool(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Returns a tool's output; nothing when it does not succeed, or is not there.
+/// Runs a system tool and returns its standard output, or `None` if the tool is missing or fails.
 pub(super) fn output(program: &str, arguments: &[&str]) -> Option<String> {
     let ran = tool(program, arguments).stdin(Stdio::null()).output().ok()?;
     ran.status.success().then(|| String::from_utf8_lossy(&ran.stdout).into_owned())
@@ -129,8 +132,11 @@ pub(super) fn has(program: &str) -> bool {
     TOOLS.split(':').any(|folder| Path::new(folder).join(program).exists())
 }
 
+/// Runs a system tool and waits for it to finish.
+///
 /// # Errors
-/// A tool is not there, or fails: what it says.
+/// Fails if the tool is missing, times out or exits with an error. In the last case, the message includes the tool's
+/// standard error.
 pub(super) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let line = || format!("{program} {}", arguments.join(" "));
     let ran = process::run(&mut tool(program, arguments), PATIENCE).with_context(line)?;

@@ -1,4 +1,5 @@
-//! The program installs itself as the packages do, on a machine that has nothing of it, and takes all of that away again.
+//! Implements `imirror install` and `imirror uninstall`. The binary installs itself as a service with the same files as
+//! the distribution packages, and can remove all of them again.
 
 mod files;
 mod machine;
@@ -25,7 +26,7 @@ use trial::{HandedOver, Trial};
 const SERVICE: &str = "imirror.service";
 const SOCKET: &str = "imirror.socket";
 
-/// The node's folders beside its program: settings, identity and store.
+/// The service's configuration, state and cache directories.
 const FOLDERS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imirror"];
 
 #[derive(Debug, Args)]
@@ -48,7 +49,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// The line by which the service goes on with the node of a user.
+    /// Returns a message with the command that makes the service take over the node that `user` has run.
     fn line(&self, user: &str) -> String {
         let install = match &self.from {
             Some(from) => format!("curl -fsS {from}/install | sudo sh -s --"),
@@ -58,7 +59,7 @@ impl Options {
     }
 }
 
-/// The state before an installation, to which it goes back when it fails.
+/// The state of the machine before an installation, which is restored if the installation fails.
 struct Before {
     is_installed: bool,
     token: Option<Token>,
@@ -102,7 +103,8 @@ impl Before {
     }
 }
 
-/// Installs this very program, or puts it in the place of another version; says what there is now. What fails leaves the machine as it was.
+/// Installs the running binary as a service, replacing any other version, and returns a summary for the user. A failed
+/// installation is rolled back.
 pub(super) fn install(
     command: &Command,
     options: &Options,
@@ -130,7 +132,7 @@ pub(super) fn install(
     if trial.is_none() {
         check_port(&loaded.config, options)?;
     }
-    // The files are readable as those of the packages are, whatever the umask is.
+    // Set the umask, so that the installed files get the same permissions as those from the packages.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     let (before, mut replaced, mut handed) = (Before::here(loaded), Replaced::default(), None);
     let mut install = || {
@@ -157,7 +159,8 @@ pub(super) fn install(
     }
 }
 
-/// The node of a user with which the service is to go on; or, when there is nobody to ask, the user who has one.
+/// Decides whether the service takes over a user's node. Returns the node to take over, if any. If a node was found but
+/// there is no terminal to confirm the takeover, the second value is its user's name instead.
 fn trial(options: &Options, has_node: bool) -> anyhow::Result<(Option<Trial>, Option<String>)> {
     if let Some(user) = &options.take_over {
         return Ok((Some(Trial::of(user)?), None));
@@ -170,7 +173,7 @@ fn trial(options: &Options, has_node: bool) -> anyhow::Result<(Option<Trial>, Op
     })
 }
 
-/// All files in their places, and what comes with them.
+/// Installs all files, creates the drop-in directory and sets the SELinux labels.
 fn put(command: &Command, replaced: &mut Replaced) -> anyhow::Result<()> {
     let has_ufw = Path::new("/etc/ufw").exists();
     let mut paths = Vec::new();
@@ -182,7 +185,7 @@ fn put(command: &Command, replaced: &mut Replaced) -> anyhow::Result<()> {
         replaced.put(path, &bytes).with_context(|| format!("cannot write {}", paths[paths.len() - 1]))?;
     }
     fs::create_dir_all("/etc/imirror/conf.d").context("cannot make /etc/imirror/conf.d")?;
-    // Files mostly get the right label from their folders.
+    // A failure is ignored, because files usually inherit the correct SELinux label from their directory.
     if Path::new("/sys/fs/selinux/enforce").exists() {
         let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
         let _ = run("restorecon", &paths);
@@ -190,7 +193,8 @@ fn put(command: &Command, replaced: &mut Replaced) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// User, folders, the site, and the service itself, which is ready when this ends.
+/// Creates the service account and the directories, joins the site if there is a token, and starts the service. Returns
+/// when the service is ready.
 fn start(
     load: impl Fn() -> anyhow::Result<Loaded>,
     token: Option<&Token>,
@@ -198,9 +202,9 @@ fn start(
 ) -> anyhow::Result<()> {
     run("systemd-sysusers", &["imirror.conf"])?;
     run("systemd-tmpfiles", &["--create", "imirror.conf"])?;
-    // In a container, the kernel's settings may belong to somebody else: the node does with less.
+    // A failure is ignored, because kernel settings can be read-only in a container and the node works without them.
     let _ = run("/usr/lib/systemd/systemd-sysctl", &["10-imirror.conf"]);
-    // A node that root has tried by hand has left files of root's there.
+    // If root has run a node manually, the state and cache directories contain files that belong to root.
     machine::give(&FOLDERS[1..].iter().map(Path::new).collect::<Vec<_>>(), machine::USER)?;
     run("systemctl", &["daemon-reload"])?;
     if let Some(token) = token {
@@ -215,7 +219,7 @@ fn start(
     })
 }
 
-/// Another program at the port of the node would keep the service from starting.
+/// Fails if another program is using the node's port, because the service would then be unable to start.
 fn check_port(config: &Config, options: &Options) -> anyhow::Result<()> {
     let Some(trouble) = doctor::port(config, is_active()).trouble() else { return Ok(()) };
     match trial::user_of_running_node() {
@@ -224,12 +228,12 @@ fn check_port(config: &Config, options: &Options) -> anyhow::Result<()> {
     }
 }
 
-/// `systemctl` succeeds when one of them is.
+/// Returns whether the service or its socket unit is active. `systemctl is-active` succeeds if either one is.
 fn is_active() -> bool {
     output("systemctl", &["is-active", SERVICE, SOCKET]).is_some()
 }
 
-/// Returns the message about the new state, and the next steps.
+/// Returns the summary that is printed after a successful installation, including the next steps.
 fn said(loaded: &Loaded, token: Option<&Token>, more: &str) -> String {
     let address = super::local_address(loaded);
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
@@ -246,7 +250,8 @@ fn said(loaded: &Loaded, token: Option<&Token>, more: &str) -> String {
     )
 }
 
-/// Takes away all that [`install`] has brought; with `keep` settings, identity, store and user stay for another time.
+/// Removes everything that [`install`] created. With `keep`, the configuration, the identity, the cache and the service
+/// account remain for a later installation.
 pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String> {
     machine::check_root()?;
     if let Some(packager) = Packager::here() {
@@ -272,7 +277,7 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
     })
 }
 
-/// For good; there may be nothing to stop.
+/// Stops and disables the service and its socket, if they are installed.
 fn disable() -> anyhow::Result<()> {
     if Path::new(UNIT).exists() { run("systemctl", &["disable", "--now", SOCKET, SERVICE]) } else { Ok(()) }
 }
@@ -288,7 +293,8 @@ fn remove_folders(folders: impl IntoIterator<Item = &'static str>) -> anyhow::Re
     })
 }
 
-/// With the group of that name. Small systems have no tool for it: he stays there, and the next installation takes him. Returns whether he is gone.
+/// Removes the service account and its group, and returns whether the account is gone. Minimal systems lack `userdel`,
+/// so there the account remains and the next installation reuses it.
 fn remove_user() -> anyhow::Result<bool> {
     let is_there = User::named(machine::USER).is_some();
     if is_there && machine::has("userdel") {

@@ -1,4 +1,4 @@
-//! A node that somebody has tried here by hand, and how the service goes on with its store and site.
+//! Lets the service take over the cache and the site membership of a node that a user has run manually.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -16,31 +16,31 @@ use super::machine::{self, User};
 use crate::cli::screen::bytes;
 use crate::os::disk;
 
-/// Folders of the service, and what a user's node has in their place below his home.
+/// The service's state and cache directories, each with its counterpart relative to a user's home directory.
 const FOLDERS: [(&str, &str); 2] =
     [("/var/lib/imirror", ".local/state/imirror"), ("/var/cache/imirror", ".cache/imirror")];
 
-/// The service's earlier files lie here, in each of its folders, until it runs with the new ones.
+/// The subdirectory that holds the previous contents of each service directory until the takeover has succeeded.
 const ASIDE: &str = ".before";
 
-/// A node that is told to end gives its clients ten seconds.
+/// How long to wait for a node to exit after SIGTERM. The node first gives its clients ten seconds to finish.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The user without root's rights whose node runs here now.
+/// Returns the name of an unprivileged user whose node is running on this machine, if there is one.
 pub(in crate::cli) fn user_of_running_node() -> Option<String> {
     let sessions = fs::read_dir("/run/user").into_iter().flatten().flatten();
     let users = sessions.filter_map(|session| User::named(session.file_name().to_str()?));
-    // Without a session, as after `su`, the socket is in another folder.
+    // Also check the calling user, who has no directory in /run/user without a login session, as happens after `su`.
     users.chain(caller()).filter(|user| user.id != 0).find(|user| process(user).is_some()).map(|user| user.name)
 }
 
-/// The user who has called this program with the rights of root.
+/// Returns the user who ran this program through sudo or doas.
 fn caller() -> Option<User> {
     ["SUDO_USER", "DOAS_USER"].into_iter().find_map(|name| User::named(&std::env::var(name).ok()?))
 }
 
-/// The node that a user has started by hand, as the kernel knows it.
+/// Returns the process credentials of the node that `user` started manually, read from its control socket.
 fn process(user: &User) -> Option<UCred> {
     let sockets = [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(FOLDERS[0].1)];
     let peers = sockets.into_iter().filter_map(|folder| peer(&folder.join("control.sock")));
@@ -51,12 +51,12 @@ fn peer(socket: &Path) -> Option<UCred> {
     socket_peercred(UnixStream::connect(socket).ok()?).ok()
 }
 
-/// Ends a node that root has started by hand instead of the service: that has the same folders.
+/// Stops a node that root started manually, because it uses the same directories as the service.
 pub(super) fn end_of_root(socket: &Path) -> anyhow::Result<()> {
     peer(socket).map_or(Ok(()), |peer| end(&peer, Path::new(FOLDERS[0].0)))
 }
 
-/// Its state is locked as long as it lives.
+/// Sends SIGTERM to a node and waits for it to exit, which releases the lock on its state directory.
 fn end(node: &UCred, state: &Path) -> anyhow::Result<()> {
     kill_process(node.pid, Signal::TERM).context("the node that runs here cannot be ended")?;
     let state = File::open(state).with_context(|| format!("cannot open {}", state.display()))?;
@@ -69,16 +69,18 @@ fn end(node: &UCred, state: &Path) -> anyhow::Result<()> {
     bail!("the node that runs here does not end: stop process {}", node.pid)
 }
 
-/// The files of a user's node.
+/// A user who has run a node manually, and whose files the service can take over.
 pub(super) struct Trial(User);
 
 impl Trial {
+    /// Finds the node that the user `name` has run.
+    ///
     /// # Errors
-    /// There is no such user, or nothing of a node of his.
+    /// Fails if the user does not exist or has never run a node.
     pub(super) fn of(name: &str) -> anyhow::Result<Self> {
         let user = User::named(name).with_context(|| format!("there is no user `{name}` on this machine"))?;
         let state = user.home.join(FOLDERS[0].1);
-        // A link could lead to what is not his to hand over.
+        // Reject symbolic links, because they could point to files that do not belong to this user.
         let is_his = fs::symlink_metadata(&state).is_ok_and(|state| state.is_dir() && state.uid() == user.id);
         if !is_his || !state.join("node.key").exists() {
             bail!("the user {name} has run no node here: {} has none", state.display());
@@ -86,7 +88,7 @@ impl Trial {
         Ok(Self(user))
     }
 
-    /// Of the user who is installing, or whose node runs.
+    /// Finds the node of the user who started the installation, or else that of a user whose node is running.
     pub(super) fn found() -> Option<Self> {
         let users = caller().map(|user| user.name).into_iter().chain(user_of_running_node());
         users.into_iter().find_map(|name| Self::of(&name).ok())
@@ -96,7 +98,7 @@ impl Trial {
         &self.0.name
     }
 
-    /// Asks the person at the terminal, if there is one, whether the service should go on with it.
+    /// Prompts on the terminal for confirmation of the takeover. Returns `None` if there is no terminal or no input.
     pub(super) fn is_wanted(&self) -> Option<bool> {
         let mut terminal = File::options().read(true).write(true).open("/dev/tty").ok()?;
         let user = self.user();
@@ -108,7 +110,8 @@ impl Trial {
         Some(!answer.trim_start().to_lowercase().starts_with('n'))
     }
 
-    /// Ends the node and gives its store and site to the service, which must not run. Nothing is lost before [`HandedOver::keep`].
+    /// Stops the user's node and moves its cache and state to the service, which must not be running. The move can be
+    /// rolled back until [`HandedOver::keep`] is called.
     pub(super) fn hand_over(&self) -> anyhow::Result<HandedOver> {
         let home = &self.0.home;
         if let Some(node) = process(&self.0) {
@@ -128,15 +131,15 @@ impl Trial {
     }
 }
 
-/// A file or folder that has got a new place.
+/// A file or directory that was moved during the takeover.
 struct Move {
     from: PathBuf,
     to: PathBuf,
-    /// On another file system, so that it is still in its old place, too.
+    /// Whether it was copied to another file system, in which case the original still exists.
     is_copy: bool,
 }
 
-/// The service's new files, and its earlier ones.
+/// A record of the files that a takeover has moved, so that it can be committed or rolled back.
 pub(super) struct HandedOver {
     user: User,
     moves: Vec<Move>,
@@ -145,7 +148,7 @@ pub(super) struct HandedOver {
 impl HandedOver {
     fn put_aside(&mut self, folder: &Path) -> anyhow::Result<()> {
         let aside = folder.join(ASIDE);
-        // Left by an installation that was cut off.
+        // An interrupted installation may have left this directory behind.
         let _ = fs::remove_dir_all(&aside);
         let had = entries(folder)?;
         fs::create_dir_all(&aside).with_context(|| format!("cannot make {}", aside.display()))?;
@@ -157,7 +160,7 @@ impl HandedOver {
         Ok(())
     }
 
-    /// Returns the content of a folder below the user's home, which need not be there.
+    /// Moves the contents of one of the user's directories into `to`. A missing directory counts as empty.
     fn bring(&mut self, folder: &Path, to: &Path) -> anyhow::Result<()> {
         check_room(folder, to)?;
         for from in entries(folder)? {
@@ -171,7 +174,8 @@ impl HandedOver {
         Ok(())
     }
 
-    /// All is well: what was replaced or copied goes.
+    /// Commits the takeover by deleting the service's previous files and the user's originals. Returns a message for
+    /// the user.
     pub(super) fn keep(self) -> String {
         let copied = self.moves.into_iter().filter(|moved| moved.is_copy).map(|moved| moved.from);
         let emptied = FOLDERS.iter().map(|(_, from)| self.user.home.join(from));
@@ -185,7 +189,7 @@ impl HandedOver {
         format!("It goes on with the store and the site of the node that {name} has run.\n{settings}")
     }
 
-    /// Everything is where it was.
+    /// Rolls back the takeover by returning all files to their original locations.
     pub(super) fn take_back(self) -> anyhow::Result<()> {
         for Move { from, to, is_copy } in self.moves.into_iter().rev() {
             let is_back = if is_copy { remove(&to) } else { fs::rename(&to, &from) };
@@ -215,7 +219,8 @@ fn remove(path: &Path) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Between file systems everything is copied.
+/// Checks that `to` has enough free space for the contents of `from`. Space is needed only if they are on different
+/// file systems, because the files must then be copied.
 fn check_room(from: &Path, to: &Path) -> anyhow::Result<()> {
     let device = |path: &Path| fs::metadata(path).map(|folder| folder.dev()).ok();
     let (Some(old), Some(new)) = (device(from), device(to)) else { return Ok(()) };

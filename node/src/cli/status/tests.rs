@@ -3,7 +3,7 @@ use crate::telemetry::status::Prefetcher;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
-/// The lines fit an ordinary terminal.
+/// Formats the status for an 80-column terminal, and asserts that every line fits.
 fn shown(status: &Status, health: &Health) -> String {
     let text = screen(status, health, NOW, 80);
     for line in text.lines() {
@@ -32,7 +32,7 @@ fn a_new_node() {
     insta::assert_snapshot!(shown(&status, &Health::default()));
 }
 
-/// Everything at once, and more of it than there is room for.
+/// Returns a status that fills every section, with more entries than fit on the screen.
 fn busy() -> (Status, Health) {
     let mut status = Status::example();
     for i in 2..=9 {

@@ -1,5 +1,5 @@
-//! The screen of `imirror top`: a function of the model, the time and the theme. It fits 80 by 24, and larger ones have a higher
-//! chart and more rows. Words say what colours say.
+//! Draws the screen of `imirror top` from the model, the time and the theme. The layout fits 80 by 24, and larger
+//! terminals get a taller chart and more rows. Information is never conveyed by colour alone.
 
 use std::time::Duration;
 
@@ -17,23 +17,23 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::Span;
 use crate::telemetry::status::Kept;
 
-/// Smaller than this, nothing can be read.
+/// The minimum terminal size for a readable screen.
 const WIDTH_MIN: u16 = 40;
 const HEIGHT_MIN: u16 = 10;
 
-/// A column of text is not made narrower.
+/// The minimum width to which a text column is shrunk.
 const TEXT_MIN: usize = 8;
 
-/// The abilities of the terminal.
+/// The capabilities of the terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Theme {
     pub(super) is_coloured: bool,
-    /// It shows the letters of Unicode.
+    /// Whether the terminal can display Unicode characters.
     pub(super) is_unicode: bool,
 }
 
 impl Theme {
-    /// By the variables that people set for this.
+    /// Detects the capabilities from `NO_COLOR`, `TERM` and the locale variables.
     pub(super) fn of_environment(variable: impl Fn(&str) -> Option<String>) -> Self {
         let set = |name: &str| variable(name).filter(|value| !value.is_empty());
         let locale = set("LC_ALL").or_else(|| set("LC_CTYPE")).or_else(|| set("LANG")).unwrap_or_default();
@@ -77,7 +77,7 @@ const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
 const QUIET: Style = Style::new().add_modifier(Modifier::DIM);
 const REVERSED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
-/// Draws everything.
+/// Draws the whole screen.
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: Theme) {
     let area = frame.area();
     if area.width < WIDTH_MIN || area.height < HEIGHT_MIN {
@@ -133,7 +133,7 @@ fn header(model: &Model, now: Timestamp, theme: Theme) -> Line<'static> {
     Line::from(vec![Words::styled(node.name.clone(), BOLD), Words::raw(rest), state])
 }
 
-/// Returns the troubles that somebody has to look after.
+/// Returns the warning lines for problems that need an administrator's attention.
 fn trouble(model: &Model, now: Timestamp) -> Vec<String> {
     const LINES_MAX: usize = 3;
     let mut lines = Vec::new();
@@ -154,7 +154,7 @@ fn trouble(model: &Model, now: Timestamp) -> Vec<String> {
     lines
 }
 
-/// Three lines of two columns.
+/// Formats the summary statistics as three lines of two columns.
 fn figures(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
     let (cache, site) = (&snapshot.status.cache, &snapshot.status.site);
     let Kept { today, total, .. } = snapshot.status.site.history;
@@ -174,18 +174,18 @@ fn figures(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
     let half = width / 2;
     let figure = |(column, (name, text)): (usize, &(&str, String))| {
         let room = half.saturating_sub(13);
-        // A gap between the columns.
+        // Shorten the first column by one character to leave a gap before the second.
         let text = fitted(text, room.saturating_sub(usize::from(column == 0)));
         vec![Words::styled(format!("{name:<13}"), QUIET), Words::raw(format!("{text:<room$}"))]
     };
     figures.chunks(2).map(|pair| pair.iter().enumerate().flat_map(figure).collect::<Vec<_>>().into()).collect()
 }
 
-/// From the top: what the uplink had to bring, then what it was spared.
+/// The rows of the chart from top to bottom: upstream traffic first, then the sources that spare the uplink.
 const SOURCES: [(&str, Color); 4] =
     [("upstream", Color::Yellow), ("peers", Color::Cyan), ("disk", Color::Blue), ("memory", Color::Green)];
 
-/// Columns of the names and of the two figures beside each source's bars.
+/// The widths of a chart row's label, and of each of the two rates next to its bars.
 const NAME_WIDTH: u16 = 10;
 const FIGURE_WIDTH: u16 = 13;
 
@@ -203,7 +203,7 @@ fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, t
     frame.render_widget(Line::styled(format!("Traffic by source, {span}"), BOLD), words);
     frame.render_widget(Line::styled("NOW", QUIET).right_aligned(), now_title);
     frame.render_widget(Line::styled("PEAK", QUIET).right_aligned(), peak_title);
-    // That of another time would have the wrong name.
+    // Draw nothing until data for the selected span arrives, because the old data would not match the title.
     if snapshot.span != wanted {
         return;
     }
@@ -221,7 +221,7 @@ fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, t
         frame.render_widget(Line::raw(latest).right_aligned(), bottom(now));
         let peak_text = highest.map_or_else(|| "-".into(), rate);
         frame.render_widget(Line::raw(peak_text).right_aligned(), bottom(peak));
-        // Each by its own measure: the slow uplink would not be seen beside the memory.
+        // Scale each source separately, because a slow uplink would be invisible next to the rate from memory.
         let drawn = resampled(rates, usize::from(bars.width));
         let most = drawn.iter().flatten().max().copied().unwrap_or(0).max(1);
         let bars_of = Sparkline::default().data(&drawn).max(most).bar_set(theme.bars()).absent_value_symbol(" ");
@@ -229,13 +229,13 @@ fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, t
     }
 }
 
-/// The place beside the two figures, and theirs.
+/// Splits a chart row into the main area, the current rate and the peak rate.
 fn beside(area: Rect) -> [Rect; 3] {
     Layout::horizontal([Constraint::Min(0), Constraint::Length(FIGURE_WIDTH), Constraint::Length(FIGURE_WIDTH)])
         .areas(area)
 }
 
-/// As many numbers as there is room for: each is the mean of those that it stands for.
+/// Resamples the rates to `width` values, each of which is the mean of the rates that it covers.
 fn resampled(rates: &[Option<u64>], width: usize) -> Vec<Option<u64>> {
     let len = rates.len();
     if len == 0 || width == 0 {
@@ -257,14 +257,14 @@ fn tabs(model: &Model, snapshot: &Snapshot) -> Line<'static> {
             (_, count) => format!(" {count}"),
         };
         let text = format!(" {}{count} ", panel.title());
-        // Brackets where nothing else can be seen.
+        // Brackets mark the selected tab on terminals that do not support text styles.
         let text = if panel == model.panel { format!("[{}]", text.trim()) } else { text };
         Words::styled(text, if panel == model.panel { BOLD.patch(REVERSED) } else { Style::new() })
     };
     Panel::ALL.into_iter().map(tab).collect::<Vec<_>>().into()
 }
 
-/// The chosen panel, with a row that is told in full, and below it the others as far as there is room.
+/// Draws the selected panel with the details of its selected row, followed by as many other panels as fit.
 fn panels(
     frame: &mut Frame<'_>,
     area: Rect,
@@ -274,7 +274,7 @@ fn panels(
     now: Timestamp,
     theme: Theme,
 ) {
-    /// A gap, a heading, titles and a row.
+    /// The lines that an additional panel needs: a gap, a heading, the column titles and one row.
     const HEIGHT_MIN: u16 = 4;
     let sheet_of = |panel: Panel| Sheet::of(panel, snapshot, now).sorted(model.place_of(panel));
     let below = |area: Rect, used: u16| Rect { y: area.y + used, height: area.height - used, ..area };
@@ -306,12 +306,12 @@ fn panels(
     }
 }
 
-/// A table, and how many lines it takes.
+/// Draws a table and returns the number of lines that it used.
 fn table(frame: &mut Frame<'_>, area: Rect, sheet: &Sheet, place: Place, selected: Option<usize>, theme: Theme) -> u16 {
     let widths = widths(sheet, place.sort, usize::from(area.width));
     let mut lines = vec![Line::styled(titles(sheet, &widths, place.sort, place.is_reversed), QUIET)];
     let room = usize::from(area.height.saturating_sub(1));
-    // The selected row is always to be seen, with what there is around it.
+    // Scroll so that the selected row is visible, and centred where possible.
     let first = selected.unwrap_or(0).saturating_sub(room / 2).min(sheet.lines.len().saturating_sub(room));
     for (i, line) in sheet.lines.iter().enumerate().skip(first).take(room) {
         let cells = line.cells.iter().zip(sheet.columns).zip(&widths);
@@ -324,7 +324,7 @@ fn table(frame: &mut Frame<'_>, area: Rect, sheet: &Sheet, place: Place, selecte
     used
 }
 
-/// The room of each column: what it needs, and where that is too much in all, the widest texts give way.
+/// Returns the width of each column. If the table is too wide, the widest text columns are shrunk first.
 fn widths(sheet: &Sheet, sort: Option<usize>, room: usize) -> Vec<usize> {
     let natural = |(i, column): (usize, &Column)| {
         let cells = sheet.lines.iter().map(|line| line.cells[i].text().chars().count());
@@ -343,7 +343,7 @@ fn widths(sheet: &Sheet, sort: Option<usize>, room: usize) -> Vec<usize> {
     widths
 }
 
-/// The titles, with a sign at the one that the rows are sorted by.
+/// Formats the column titles, with a marker on the sort column.
 fn titles(sheet: &Sheet, widths: &[usize], sort: Option<usize>, is_reversed: bool) -> String {
     let sign = if is_reversed { " ^" } else { " v" };
     let title = |(i, (column, width)): (usize, (&Column, &usize))| {

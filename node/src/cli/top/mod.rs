@@ -1,5 +1,5 @@
-//! `imirror top`: the live page at a terminal. Here is what blocks and waits; what is shown is a function of the model (`draw`),
-//! and what a key does is one, too (`model`).
+//! Implements `imirror top`, a live view of the site in the terminal. This file contains the event loop and all I/O.
+//! `model` handles keys and responses, and `draw` renders the model.
 
 mod draw;
 mod model;
@@ -23,13 +23,13 @@ use crate::telemetry::history::Span;
 use draw::Theme;
 use model::{Model, Reaction, Snapshot};
 
-/// Between two questions to the node, and between two frames that no key has asked for.
+/// The interval at which the node is polled and the screen is redrawn. Key presses also trigger a redraw.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// A node that takes longer is said to be gone; it is asked again all the same.
+/// The timeout after which the node is shown as not responding. Polling continues regardless.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Shows the node until somebody ends it.
+/// Runs the live view until the user quits or a signal arrives.
 pub(super) fn run(socket: &Path) -> anyhow::Result<ExitCode> {
     if !io::stdout().is_terminal() {
         let advice = "`imirror top` draws on a terminal, and standard output is none: `imirror status` shows the same once, \
@@ -38,7 +38,7 @@ pub(super) fn run(socket: &Path) -> anyhow::Result<ExitCode> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
     let ended = runtime.block_on(show(socket.to_owned(), Theme::of_environment(|name| std::env::var(name).ok())));
-    // A question that is under way is not waited for.
+    // Do not wait for a pending request to the node.
     runtime.shutdown_background();
     ended
 }
@@ -65,7 +65,7 @@ async fn show(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
                         screen = Screen::open()?;
                     }
                 },
-                // Another size, or the like: the next frame sees it.
+                // Other events, such as a resize, only need the redraw at the top of the loop.
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Err(error).context("cannot read the keyboard"),
                 None => return Ok(ExitCode::SUCCESS),
@@ -77,8 +77,8 @@ async fn show(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// The terminal while it is ours. It is given back however this ends: by a signal or an error when this is dropped, and in a
-/// panic before its message is printed.
+/// Holds the terminal in full-screen mode. The terminal is restored on drop, which covers signals and errors, and
+/// before the message of a panic is printed.
 struct Screen(ratatui::DefaultTerminal);
 
 impl Screen {
@@ -89,12 +89,12 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // A terminal that is gone needs nothing any more.
+        // Ignore errors, because a terminal that has been closed does not need to be restored.
         let _ = ratatui::try_restore();
     }
 }
 
-/// The signals that end a program, which would leave the terminal as it is.
+/// Catches the termination signals, whose default action would exit without restoring the terminal.
 struct Ends {
     terminate: Signal,
     interrupt: Signal,
@@ -111,7 +111,7 @@ impl Ends {
         })
     }
 
-    /// Waits for one; the code is what a shell says of a program that it has ended.
+    /// Waits for a signal. Returns 128 plus its number, which is the exit code that a shell reports for that signal.
     async fn come(&mut self) -> ExitCode {
         let signal = tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate(),
@@ -137,7 +137,7 @@ fn ask(socket: &Path, span: Span) -> JoinHandle<Answer> {
     })
 }
 
-/// Returns the node's answer to the question, if one is under way. It may be dropped and waited for again.
+/// Waits for the response to the pending request, or forever if there is none. This function is cancel-safe.
 async fn answer(question: &mut Option<JoinHandle<Answer>>) -> Answer {
     let Some(task) = question else { return std::future::pending().await };
     let answer = task.await;

@@ -1,4 +1,5 @@
-//! The state machine of `imirror top`: the node's answers, and the place of the reader among them. Keys and answers go in.
+//! The state machine of `imirror top`. It holds the latest data from the node and the user's selection, and is updated
+//! by key presses and responses.
 
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
@@ -7,17 +8,17 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::{Series, Span};
 use crate::telemetry::status::{Health, Status};
 
-/// The node's answer at one moment.
+/// The data from one poll of the node.
 #[derive(Debug, Clone)]
 pub(super) struct Snapshot {
     pub(super) status: Status,
     pub(super) health: Health,
-    /// How far back the series goes.
+    /// The time range that `series` covers.
     pub(super) span: Span,
     pub(super) series: Series,
 }
 
-/// A part of the screen that has a table of its own; one is chosen, and shown first.
+/// A section of the screen with its own table. The selected panel is displayed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Panel {
     Nodes,
@@ -58,20 +59,20 @@ impl Panel {
     }
 }
 
-/// The reader's place in a panel.
+/// The sort order and the selected row of a panel.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Place {
-    /// The column that the rows are sorted by; `None` is the node's own order.
+    /// The index of the sort column. `None` keeps the default order.
     pub(super) sort: Option<usize>,
     pub(super) is_reversed: bool,
-    /// The row that is told in full, among those that there are.
+    /// The index of the selected row, whose details are displayed.
     pub(super) row: usize,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Model {
     pub(super) latest: Option<Snapshot>,
-    /// Since when the node does not answer, and why.
+    /// When the node stopped responding, and the latest error. It is `None` while the node responds.
     pub(super) lost: Option<(Timestamp, String)>,
     pub(super) panel: Panel,
     places: [Place; Panel::ALL.len()],
@@ -79,14 +80,14 @@ pub(super) struct Model {
     pub(super) shows_help: bool,
 }
 
-/// The effect of a key outside the model.
+/// The action that the event loop must take after a key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reaction {
     None,
-    /// Something that the node has not been asked for yet.
+    /// Poll the node now, because the view needs data that has not been requested yet.
     Ask,
     End,
-    /// Into the background, as Ctrl-Z does.
+    /// Suspend the process, as Ctrl-Z does.
     Suspend,
 }
 
@@ -104,7 +105,7 @@ impl Default for Model {
 }
 
 impl Model {
-    /// Takes the node's answer. What it said before stays on the screen when there is none.
+    /// Updates the model with the result of a poll. After a failure, the previous data stays on the screen.
     pub(super) fn told(&mut self, answer: anyhow::Result<Snapshot>, now: Timestamp) {
         match answer {
             Ok(snapshot) => {
@@ -128,7 +129,7 @@ impl Model {
             KeyCode::Char('c') if with_control => return Reaction::End,
             KeyCode::Char('z') if with_control => return Reaction::Suspend,
             KeyCode::Char(_) if with_control => return Reaction::None,
-            // The help goes away by any key, and that key does nothing else.
+            // Any key closes the help screen and has no other effect.
             _ if self.shows_help => self.shows_help = false,
             KeyCode::Char('q') | KeyCode::Esc => return Reaction::End,
             KeyCode::Char('?' | 'h') | KeyCode::F(1) => self.shows_help = true,
@@ -156,7 +157,7 @@ impl Model {
         Reaction::None
     }
 
-    /// How far back the reader wants to see.
+    /// Returns the time range that the user has selected for the chart.
     pub(super) fn span(&self) -> Span {
         self.span
     }
@@ -185,7 +186,7 @@ impl Model {
         place.row = place.row.saturating_add_signed(by).min(rows.saturating_sub(1));
     }
 
-    /// Rows come and go.
+    /// Clamps the selected row of every panel, because rows can disappear between polls.
     fn keep_within(&mut self) {
         let panel = self.panel;
         for each in Panel::ALL {

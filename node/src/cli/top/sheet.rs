@@ -1,4 +1,4 @@
-//! The table of each panel: facts in, rows out, sorted as the reader wants them. Pure; it knows nothing of terminals.
+//! Builds and sorts the table of each panel. This module does no I/O and is independent of the terminal.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -8,19 +8,19 @@ use crate::cli::screen::{bytes, duration, file_name};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{Download, Prefetcher};
 
-/// A panel's table.
+/// The table of one panel.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Sheet {
     pub(super) columns: &'static [Column],
     pub(super) lines: Vec<Line>,
-    /// Said where there are no lines.
+    /// The message to display if the table has no rows.
     pub(super) empty: &'static str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Column {
     Text(&'static str),
-    /// Set to the right, and sorted with the most in front.
+    /// A numeric column, which is right-aligned and sorted in descending order.
     Number(&'static str),
 }
 
@@ -28,18 +28,18 @@ pub(super) enum Column {
 pub(super) struct Line {
     pub(super) cells: Vec<Cell>,
     pub(super) tone: Tone,
-    /// All there is to say of it, where a cell has no room.
+    /// The full description of the row, which is displayed when it is selected because cells can be truncated.
     pub(super) detail: String,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Cell {
     Text(String),
-    /// The sort key, and the text.
+    /// A numeric sort key and the text to display.
     Number(f64, String),
 }
 
-/// The rank of a line, which its colour shows. Its words say the same.
+/// The severity of a row, which determines its colour. The row's text must convey the same information.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tone {
     Plain,
@@ -70,17 +70,17 @@ const CLIENTS: &[Column] =
 const ERRORS: &[Column] = &[Number("LAST"), Number("TIMES"), Text("AT"), Text("ASKED FOR"), Text("WHY")];
 
 impl Sheet {
-    /// How many columns a panel has.
+    /// Returns the number of columns in a panel's table.
     pub(super) fn columns(panel: Panel) -> usize {
         titles(panel).len()
     }
 
-    /// How many lines a panel has.
+    /// Returns the number of rows in a panel's table.
     pub(super) fn rows(panel: Panel, snapshot: &Snapshot) -> usize {
         Self::of(panel, snapshot, Timestamp::default()).lines.len()
     }
 
-    /// A panel's table, in the node's own order.
+    /// Builds a panel's table with the rows in their default order.
     pub(super) fn of(panel: Panel, snapshot: &Snapshot, now: Timestamp) -> Self {
         let (lines, empty) = match panel {
             Panel::Nodes => (nodes(snapshot), "no node is known"),
@@ -96,7 +96,7 @@ impl Sheet {
 
     pub(super) fn sorted(mut self, place: Place) -> Self {
         if let Some(column) = place.sort {
-            // Stable: what is equal stays in the node's own order.
+            // The sort is stable, so rows with equal keys keep their default order.
             self.lines.sort_by(|a, b| compare(&a.cells[column], &b.cells[column]));
         }
         if place.is_reversed {
@@ -129,7 +129,7 @@ impl Cell {
         Self::Number(count as f64, bytes(count))
     }
 
-    /// An unknown value comes last.
+    /// Returns a cell for an unknown number, which sorts after all counts and sizes.
     fn unknown() -> Self {
         Self::Number(-1.0, "-".into())
     }
@@ -301,7 +301,7 @@ fn helper(node: &str, helper: &Prefetcher) -> Vec<Line> {
 }
 
 fn clients(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
-    // The latest in front.
+    // Negate the age, so that the most recently seen client sorts first.
     let seen = |at: Timestamp| {
         let ago = now.since(at);
         Cell::Number(-ago.as_secs_f64(), format!("{} ago", duration(ago)))
@@ -337,7 +337,7 @@ fn errors(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
     let errors = snapshot.status.errors_of_site();
     let failures = errors.iter().map(|(node, failure)| {
         let ago = now.since(failure.at);
-        // The latest in front.
+        // Negate the age, so that the most recent failure sorts first.
         let cells = vec![
             Cell::Number(-ago.as_secs_f64(), format!("{} ago", duration(ago))),
             Cell::count(failure.times),

@@ -15,7 +15,7 @@ const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
 const PLAIN: Theme = Theme { is_coloured: false, is_unicode: true };
 
-/// A site of three with something to say in each panel.
+/// Returns a site of three nodes with data for every panel.
 fn snapshot() -> Snapshot {
     let mut status = Status::example();
     for (name, state, round_trip_ms, load) in [("lab2", "suspect", 0.42, 0.02), ("attic-über", "dead", 12.0, 0.5)] {
@@ -81,7 +81,7 @@ fn drawn(model: &Model, theme: Theme, width: u16, height: u16) -> Terminal<TestB
     terminal
 }
 
-/// Returns the visible text, without blanks at the ends of lines.
+/// Returns the text on the screen, without trailing spaces.
 fn seen(model: &Model, width: u16, height: u16) -> String {
     let terminal = drawn(model, PLAIN, width, height);
     let buffer = terminal.backend().buffer();
@@ -99,7 +99,7 @@ fn each_panel() {
     let mut model = live();
     for panel in Panel::ALL {
         model.panel = panel;
-        // The upper part is the same.
+        // Skip the top of the screen, which is the same for all panels.
         let lower: Vec<String> = seen(&model, 80, 24).lines().skip(9).map(ToOwned::to_owned).collect();
         insta::assert_snapshot!(format!("panel_{}", panel.title().to_lowercase()), lower.join("\n"));
     }
@@ -184,7 +184,7 @@ fn keys_move_and_end() {
     }
     assert_eq!(press(&mut model, &[KeyCode::Char('t')]), Reaction::Ask);
     assert_eq!(model.span(), Span::Days);
-    // Values that the node has not sent yet are not shown under its name.
+    // The chart stays empty until the node has sent data for the newly selected span.
     let chart = seen(&model, 80, 24).lines().skip(5).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
     assert!(chart[0].starts_with("Traffic by source, the last two days") && chart[1].is_empty(), "{chart:?}");
     press(&mut model, &[KeyCode::Char('?')]);
@@ -215,14 +215,14 @@ fn rows_are_sorted_by_any_column_and_selected() {
     press(&mut model, &[KeyCode::Char('s'); 5]);
     assert_eq!(first(&model), "attic-über", "the most load in front");
     assert!(seen(&model, 80, 24).contains("LOAD v"));
-    // Past the last column there is the node's own order again.
+    // Advancing past the last column restores the default order.
     press(&mut model, &[KeyCode::Char('s'); 2]);
     assert_eq!((model.place_of(model.panel).sort, first(&model).as_str()), (None, "lab1"));
     press(&mut model, &[KeyCode::Down; 9]);
     assert_eq!(model.place_of(model.panel).row, 2);
     press(&mut model, &[KeyCode::Home, KeyCode::PageDown, KeyCode::Up]);
     assert_eq!(model.place_of(model.panel).row, 1);
-    // Rows may go while one is selected.
+    // The selection must stay valid when rows disappear.
     press(&mut model, &[KeyCode::End]);
     let mut fewer = snapshot();
     fewer.status.site.nodes.truncate(1);
