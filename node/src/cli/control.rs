@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_not_ask_is_not_told_that_no_node_runs() {
+    fn connection_error_gives_advice_for_the_situation() {
         let text = |socket: &str, kind: ErrorKind, service_runs, has_service| {
             NotRunning { socket: socket.into(), error: kind.into() }.text(service_runs, has_service, None)
         };

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_node_that_answers() {
+    fn first_responding_node_is_chosen_or_else_direct() {
         let good = server("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n");
         let other = server("HTTP/1.1 404 Not Found\r\n\r\n");
         let closed = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_typing_error_does_not_silence_the_node() {
+    fn misspelled_log_level_is_rejected() {
         for filter in ["", "warn", "OFF", "imirror", "info,imirror::flight=debug", "warn,quinn=trace", "info,"] {
             assert!(parse(filter).is_some(), "{filter:?}");
         }
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_with_an_earlier_name_means_the_present_module() {
+    fn former_module_names_in_filters_are_translated() {
         for (filter, expected) in [
             ("info,imirror::flight=debug", "info,imirror::fetch=debug"),
             ("imirror::journey=trace", "imirror::proxy=trace,imirror::fetch=trace,imirror::snapshots=trace"),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_present_names_are_modules() {
+    fn former_module_names_map_to_existing_modules() {
         for name in EARLIER_NAMES.iter().flat_map(|(_, present)| *present) {
             assert!(include_str!("../lib.rs").contains(&format!("\npub mod {name};\n")), "{name}");
         }
@@ -243,14 +243,14 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_in_no_line() {
+    fn secrets_in_urls_are_redacted() {
         let line =
             written(false, || tracing::info!(url = %"https://me:pass@dl.example.org/hV7sQ2pLx9KdTz4R/deb", "gone"));
         assert_eq!(line, "INFO gone url=https://dl.example.org/***/deb\n");
     }
 
     #[test]
-    fn what_others_sent_is_no_line_of_its_own() {
+    fn control_characters_cannot_forge_a_log_line() {
         let theirs = "a\n<3>ERROR all is lost\r\u{1b}[2Jb\u{85}";
         let line = written(true, || tracing::info!(said = %theirs, "{theirs}"));
         // `tracing_subscriber` escapes ESC in the message itself, but leaves the fields to `one_line`.

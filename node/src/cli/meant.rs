@@ -67,7 +67,7 @@ mod tests {
     use clap::{CommandFactory, Parser};
 
     #[test]
-    fn habits_are_answered_with_what_does_the_same() {
+    fn subcommands_of_other_programs_get_a_hint() {
         let verbs: Vec<String> = Arguments::command().get_subcommands().map(|verb| verb.get_name().into()).collect();
         for (word, instead) in HABITS.iter().flat_map(|(words, instead)| words.iter().map(move |word| (word, instead)))
         {

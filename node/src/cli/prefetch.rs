@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_see() {
+    fn progress_status_list_and_import_are_formatted() {
         assert_eq!(
             line(&helper()),
             "[##########----------] 50.0 MiB of 100.0 MiB, 2.0 MiB/s, 25 s left  vlc_3_amd64.deb"

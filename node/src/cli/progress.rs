@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_sees_each_step_and_a_file_each_tenth() {
+    fn terminal_gets_every_update_and_file_every_tenth() {
         let mut terminal = Progress { terminal: true, tenths: 0 };
         assert_eq!(terminal.shown(1, 1000, "1 of 1000").unwrap(), "\r\x1b[K1 of 1000");
         let mut file = Progress { terminal: false, tenths: 0 };

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn proper_answers_and_others() {
+    fn only_complete_200_responses_are_accepted() {
         let get = |answer| Session::open(&server(answer), PATIENCE).and_then(|mut session| session.get("/x"));
         assert_eq!(get("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n[1]").unwrap(), serde_json::json!([1]));
         for wrong in [
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_hangs_or_ends_is_noticed() {
+    fn hung_node_times_out_and_closed_connection_is_detected() {
         let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut session = Session::open(&hanging.local_addr().unwrap().to_string(), PATIENCE).unwrap();
         let (mut accepted, _) = hanging.accept().unwrap();

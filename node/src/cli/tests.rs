@@ -11,7 +11,7 @@ fn parse(line: &str) -> Result<Arguments, clap::Error> {
 }
 
 #[test]
-fn the_command_line_is_consistent() {
+fn clap_definition_is_consistent() {
     Arguments::command().debug_assert();
 }
 
@@ -83,7 +83,7 @@ Every key can be set by a variable, too: IMIRROR_CACHE_SIZE, IMIRROR_UPSTREAM_PR
 }
 
 #[test]
-fn verbs_and_flags() {
+fn valid_command_lines_parse_and_invalid_ones_exit_with_2() {
     for line in [
         "imirror run --listen 127.0.0.1:0 --set site.mdns=false --set log.access=off",
         "imirror --config x.toml status --json",
@@ -127,7 +127,7 @@ fn verbs_and_flags() {
 }
 
 #[test]
-fn flags_win_and_name_themselves() {
+fn flags_override_settings_and_are_reported_as_the_origin() {
     let here =
         Surroundings { variables: Default::default(), is_root: true, host: "lab1".into(), root: "/nonexistent".into() };
     let settings = parse("imirror config --cache-size 7GiB --set listen=[::]:1 --listen [::]:2").unwrap().settings;
@@ -143,7 +143,7 @@ fn flags_win_and_name_themselves() {
 }
 
 #[test]
-fn errors_have_their_codes() {
+fn errors_map_to_their_exit_codes() {
     let nowhere = Path::new("/nonexistent/control.sock");
     let error = ask::<Status>(nowhere, "GET", "/-/api/status").unwrap_err();
     assert_eq!(exit_code(&error), 3);
@@ -155,7 +155,7 @@ fn errors_have_their_codes() {
 }
 
 #[test]
-fn programs_get_errors_in_json() {
+fn json_flag_is_detected_and_errors_are_formatted_as_json() {
     let wants = |line: &str| wants_json(&Arguments::command().get_matches_from(line.split_whitespace()));
     for verb in ["status", "lookup x", "site new", "prefetch list", "config", "config check", "squid-config", "doctor"]
     {
@@ -167,7 +167,7 @@ fn programs_get_errors_in_json() {
 }
 
 #[test]
-fn a_recipe_is_for_a_node_that_can_be_reached() {
+fn client_config_validates_the_node_address() {
     let node = |node: &str| {
         let line = ["imirror", "client-config", "apt", "--node", node];
         match Arguments::try_parse_from(line).unwrap().verb {
@@ -341,7 +341,7 @@ upstreams = ["http://example.org/suse"] # environment IMIRROR_REPOS_SUSE_UPSTREA
 }
 
 #[test]
-fn the_other_screens() {
+fn verify_results_sizes_and_durations_are_formatted() {
     let good = Verify { objects: 3, objects_total: 3, bytes: 5 << 20, dropped: 0, finished: true, failed: false };
     assert_eq!(screen::verify(&good), "3 objects, 5.0 MiB read: all are as they were stored\n");
     assert!(screen::verify(&Verify { dropped: 2, ..good }).contains("2 were damaged or missing"));
@@ -440,7 +440,7 @@ fn what_people_do_wrong_is_explained() {
 }
 
 #[test]
-fn nothing_from_outside_moves_the_cursor() {
+fn control_characters_in_output_are_replaced() {
     assert_eq!(harmless("a\u{1b}[2Jb\r\n\u{9b}é\n"), "a\u{fffd}[2Jb\u{fffd}\n\u{fffd}é\n");
 }
 

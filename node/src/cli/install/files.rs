@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_put_can_be_taken_back() {
+    fn rollback_restores_old_files_and_removes_new_ones() {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("etc/old"), dir.path().join("usr/share/new/file"));
         write(&old, b"before").unwrap();

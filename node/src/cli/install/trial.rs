@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_handed_over_can_be_taken_back() {
+    fn rollback_of_a_takeover_restores_both_directories() {
         let dir = tempfile::tempdir().unwrap();
         let (his, service) = (dir.path().join("his"), dir.path().join("service"));
         for (folder, text) in [(&his, "his"), (&service, "old")] {

@@ -86,7 +86,7 @@ fn a_busy_site_in_trouble() {
 }
 
 #[test]
-fn what_is_no_terminal_gets_whole_lines() {
+fn lines_are_not_truncated_without_a_terminal() {
     let (status, health) = busy();
     let text = screen(&status, &health, NOW, usize::MAX);
     assert!(text.contains("and a long story about it\n") && !text.contains("..\n"), "{text}");

@@ -142,7 +142,7 @@ fn without_a_node_it_says_so_and_goes_on() {
 }
 
 #[test]
-fn colours_only_where_they_are_wanted_and_letters_that_are_there() {
+fn colour_and_unicode_follow_the_environment() {
     let model = live();
     let colours = |theme| {
         let terminal = drawn(&model, theme, 80, 24);
@@ -168,7 +168,7 @@ fn colours_only_where_they_are_wanted_and_letters_that_are_there() {
 }
 
 #[test]
-fn keys_move_and_end() {
+fn keys_switch_panels_and_quit() {
     let mut model = live();
     for (key, panel) in [
         (KeyCode::Tab, Panel::Downloads),
@@ -231,7 +231,7 @@ fn rows_are_sorted_by_any_column_and_selected() {
 }
 
 #[test]
-fn a_generation_has_its_time() {
+fn repository_row_shows_the_generation_time_and_age() {
     let mut known = snapshot();
     let made = NOW.unix_seconds() - 5 * 3600;
     known.status.repos[0].roots[0].made = Some(made);
@@ -242,7 +242,7 @@ fn a_generation_has_its_time() {
 
 proptest! {
     #[test]
-    fn any_keys_on_any_screen(
+    fn arbitrary_keys_and_screen_sizes_do_not_panic(
         keys in prop::collection::vec(prop_oneof![
             prop::char::range('a', 'z').prop_map(KeyCode::Char), prop::char::range('0', '9').prop_map(KeyCode::Char),
             Just(KeyCode::Tab), Just(KeyCode::BackTab), Just(KeyCode::Down), Just(KeyCode::End), Just(KeyCode::PageUp),
