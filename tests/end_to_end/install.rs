@@ -191,14 +191,14 @@ fn publish(trial: &Trial) -> String {
 /// Systems on which nobody has installed anything. One is made of packages of this machine, `SYSTEMS` names the roots of others, which
 /// need systemd, curl and busybox.
 #[test]
-fn a_fresh_system_becomes_a_node_by_the_first_line_of_the_readme() {
+fn readme_install_command_turns_a_fresh_system_into_a_node() {
     let folder = tempfile::tempdir().unwrap();
     let make = format!("{SYSTEM}\nsystem fresh apt busybox curl systemd");
     run(Command::new("sh").args(["-ec", &make]).current_dir(&folder));
     let named = std::env::var_os("SYSTEMS").unwrap_or_default();
     let others = std::env::split_paths(&named).filter(|root| root.is_dir());
     let readme = std::fs::read_to_string(source("README.md")).unwrap();
-    let line = readme.lines().find_map(|line| line.strip_prefix("    ")).expect("a command");
+    let line = readme.lines().find(|line| line.contains("https://HOST/install")).expect("the install command").trim();
     for root in others.chain([folder.path().join("fresh")]) {
         let trial = Trial::of_system(&root, debian());
         let (machine, url) = (&trial.machine, publish(&trial));
