@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use imirror::server::setup;
 use imirror_tests::node::program;
 
 /// Findings, a line each.
@@ -328,8 +329,8 @@ fn the_documents_tell_the_truth() {
         }
     }
     assert_eq!(rows.len(), 5, "families");
-    // The checksum in the documents' line is that of the script.
-    let checked = imirror::server::setup::checked_command("NODE:3142");
+    // The checksum differs between builds, so the document shows the command with a placeholder.
+    let checked = setup::checked_command("NODE:3142").replace(&setup::sha256(), "SHA256");
     findings.add(read("docs/security.md").contains(&checked), || {
         format!("docs/security.md does not have the line {checked}")
     });

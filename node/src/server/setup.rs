@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use super::pages::text;
 use crate::family::{Client, clients};
 
-/// The script, the same from every node of a version. Its last line is the only one that does anything, and cut off anywhere it is no command.
+/// The script, the same from every node that runs the same binary. Its last line is the only one that does anything, and cut off anywhere it is no command.
 pub fn script() -> &'static str {
     static SCRIPT: LazyLock<String> = LazyLock::new(|| {
         let frame = [

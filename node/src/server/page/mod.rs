@@ -147,7 +147,8 @@ pub(super) fn clients(status: &Status, address: &str) -> Markup {
         &mut out,
         format_args!(
             "<p class=lead>Run this on a client. Its package managers then ask this node first, and go on without it when it is off.</p>\n{}\n\
-             <p>The script prints what is cached from now on, and how to undo it. Without <code>curl</code>, use <code>wget -qO- \
+             <p>The script adds hooks for the package managers and may install a dnf5 plugin. For container tools, pip, Flatpak and \
+             OSTree, it edits their settings and starts a local service. It prints what is cached from now on, and how to undo the setup. Without <code>curl</code>, use <code>wget -qO- \
              http://{1}/-/setup</code> instead. On a machine that has only apt, run:</p>\n{2}\n\
              <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this line, which checks the script \
              first. Read it from <code>imirror site show</code> on the node itself:</p>\n{3}\n\

@@ -1,14 +1,15 @@
 #!/bin/sh
-# Sets the package managers of this machine up: they ask a node of IntelligentMirror first, and go on by themselves when none
-# answers. It needs root and what the distribution itself brings. It writes files of its own, and changes nobody else's: programs
-# that ask each package manager for its repositories whenever it runs. Until the last line has come, nothing happens.
+# Configures this machine's package managers to try an IntelligentMirror node first, and to fall back to upstream if no node
+# responds. The script needs root. It adds hooks for the package managers, and may install the package libdnf5-plugin-actions.
+# For container tools, pip, Flatpak and OSTree, it edits their settings and starts imirror-nearest.service, which needs Python.
+# Nothing runs until the last line has been read, so a truncated download changes nothing.
 
 usage() {
   cat <<END
 Sets the package managers of this machine up to ask a node of IntelligentMirror first, and to go on without it.
 
   --node HOST:PORT  a node; several in order of preference
-  --undo            delete everything that this script has written
+  --undo            delete this script's files and revert its edits; installed packages stay
   --dry-run         only show what would change
   --root FOLDER     set the system below this folder up, such as an image
   --family NAME     only this package manager, one of$FAMILIES
@@ -283,7 +284,7 @@ keep_script() {
   if is_script "$work/script"; then
     write "$SELF" 755 kept_script
   else
-    note "$SELF could not be written. To take everything back: curl -fsS http://${nodes%% *}/-/setup | sh -s -- --undo"
+    note "$SELF could not be written. To undo the setup: curl -fsS http://${nodes%% *}/-/setup | sh -s -- --undo"
   fi
 }
 
