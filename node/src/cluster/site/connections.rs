@@ -108,7 +108,7 @@ impl Site {
         self.0.state().links.entry(peer).or_default().push(link);
         self.0.feed(Input::Connected { peer, connection: id, address: Some(address), dialled });
         work.await;
-        // It is gone already where the state machine wanted it to end.
+        // If the state machine requested the disconnection, the link has already been removed.
         if self.0.state().unlink(peer, id).is_some() {
             self.0.feed(Input::Disconnected { peer, connection: id });
         }
