@@ -1,4 +1,5 @@
-//! Conditions that must hold: of safety always, of liveness when the trouble has stopped.
+//! The properties that the simulations check. Safety properties must always hold; liveness properties must hold once
+//! the faults have stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,8 @@ use imirror_protocol::{Key, NodeId, Why};
 
 use crate::world::World;
 
-/// Every running node knows exactly the others of its island, and is connected with all of them.
+/// Returns whether every running node has exactly the other nodes of its partition as members, and is connected to all
+/// of them.
 pub fn members_agree(world: &World) -> bool {
     let mut islands: BTreeMap<u8, BTreeSet<NodeId>> = BTreeMap::new();
     for number in world.running() {
@@ -20,11 +22,11 @@ pub fn members_agree(world: &World) -> bool {
     })
 }
 
-/// Every node knows the newest inventory of every other.
+/// Returns whether every node has an up-to-date copy of every member's inventory.
 pub fn inventories_agree(world: &World) -> bool {
     let running = || world.nodes.iter().filter_map(|node| node.cluster.as_ref());
     let sequences: BTreeMap<NodeId, u64> = running().map(|cluster| (cluster.own(), cluster.head().sequence)).collect();
-    // One who does not know all yet is mostly found soon: to look at all takes long.
+    // Checking all nodes is slow, but `all` usually stops early at a node that is behind.
     running().all(|cluster| {
         cluster.status().members.iter().all(|member| {
             member.current && member.head.is_some_and(|head| sequences.get(&member.node) == Some(&head.sequence))
@@ -32,7 +34,8 @@ pub fn inventories_agree(world: &World) -> bool {
     })
 }
 
-/// Every sound node names only holders of `key` as its sources, and all of them where there are few. Liars are left out.
+/// Returns whether every honest node lists only real holders of `key` as sources, and lists all of them if there are at
+/// most eight. Dishonest nodes are ignored.
 pub fn holders_known(world: &World, key: Key) -> bool {
     let holders = world.data.holders(key);
     let running: Vec<usize> = world.running().into_iter().filter(|number| !world.nodes[*number].liar).collect();
@@ -49,13 +52,13 @@ pub fn holders_known(world: &World, key: Key) -> bool {
     })
 }
 
-/// All that has gone wrong that never may, in words.
+/// Returns a description of every safety violation so far.
 pub fn unsafe_things(world: &World) -> Vec<String> {
     let mut wrongs = world.wrongs.clone();
     for node in &world.nodes {
         for (peer, why) in &node.complaints {
             let culprit = &world.nodes[world.index(*peer)];
-            // A liar's own complaints are worth nothing.
+            // Ignore complaints made by dishonest nodes.
             if !culprit.liar && !node.liar && *why != Why::Version {
                 wrongs.push(format!("{:?} complained of a sound node: {why}", node.id));
             }

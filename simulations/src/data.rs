@@ -1,8 +1,9 @@
-//! A model of stores, downloads and clients, coarse but with every line of limited width.
+//! A coarse model of caches, downloads and clients, in which every link has limited bandwidth.
 //!
-//! All who read from one node share its line, all downloads from upstream share the site's. A follower never has more than whom it
-//! follows. A liar claims to have what it has not, serves wrong bytes, and takes on downloads that it never makes; readers notice wrong
-//! bytes at once, as group by group verification does, and silence by a time-out.
+//! All readers of a node share its link, and all upstream downloads share the site's uplink. A node that relays a
+//! download never has more bytes than its source. A dishonest node (`liar`) advertises objects that it does not have,
+//! serves corrupt bytes, and accepts download leases without downloading. Readers detect corrupt bytes immediately, as
+//! per-group verification does, and detect silence by a timeout.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,12 +14,13 @@ use imirror_protocol::{Input, Key, NodeId, Outcome, Output, Version};
 
 use crate::world::{MILLI, Micros, SECOND, World};
 
-/// Silence of a peer that has the whole, before the next is asked; and of one that is getting it itself.
+/// The stall timeout for a peer that has the whole object. `STALLED_GROWING` applies to a peer that is still
+/// downloading it.
 const STALLED: Micros = 250 * MILLI;
 const STALLED_GROWING: Micros = 2 * SECOND;
-/// A client whose node is silent asks another.
+/// A client switches to another node if its node is unresponsive for this long.
 const CLIENT_PATIENCE: Micros = SECOND;
-/// Cluster and home answer a claim within this, whatever happens.
+/// Every lease request must get a response within this time, whatever faults occur.
 const CLAIM_ANSWERED: Micros = 500 * MILLI;
 const YOUTH: Micros = SECOND;
 const STORE: u64 = 100 << 30;
@@ -30,33 +32,34 @@ pub struct Data {
     stored: BTreeMap<usize, BTreeSet<Key>>,
     downloads: BTreeMap<(usize, Key), Download>,
     readers: Vec<Reader>,
-    /// Bytes that crossed the site's line, by key.
+    /// The bytes downloaded from upstream, by key.
     pub upstream_bytes: BTreeMap<Key, u64>,
-    /// Downloads from upstream that were begun, by key.
+    /// The number of upstream downloads started, by key.
     pub upstream_fetches: BTreeMap<Key, u64>,
-    /// Downloads begun without the site's knowledge.
+    /// The number of downloads started without a response from a coordinator.
     pub alone: u64,
-    /// Downloads begun while another node that could be reached had it all, or was fetching it.
+    /// The number of upstream downloads started while a reachable node had the object or was downloading it.
     pub needless: u64,
-    /// Downloads begun of what had been fetched before, though nobody who could be reached had it, by why that was so.
+    /// The number of repeated downloads of objects that no reachable node had any more, by reason.
     pub repeated: BTreeMap<&'static str, u64>,
-    /// Questions about freshness that upstream was asked.
+    /// The number of revalidation requests sent upstream.
     pub questions: u64,
-    /// Answers about freshness, of other nodes' asking.
+    /// The number of freshness queries satisfied by a shared revalidation.
     pub fresh: u64,
-    /// Bytes that each node has sent to clients and peers.
+    /// The bytes that each node has sent to clients and peers.
     pub served: BTreeMap<usize, u64>,
-    /// The node at which each client got its object and how long that took, in the order of their ends.
+    /// The serving node and the duration of each client request, in order of completion.
     pub waits: Vec<(usize, Micros)>,
-    /// Clients that had to turn to another node.
+    /// The number of times that a client had to switch to another node.
     pub retries: u64,
-    /// Offers answered: what, by whom, to whom.
+    /// The completed handovers: the offering node, the key, and the node that took it.
     pub handovers: Vec<(usize, Key, Option<NodeId>)>,
-    /// Results of purges: objects that others had, how many they were, and how many have not answered.
+    /// The result of each purge: the number of objects removed on other nodes, of nodes that had any, and of nodes that
+    /// did not respond.
     pub forgotten: Vec<(u64, u32, usize)>,
-    /// Wrong bytes noticed.
+    /// The number of times that corrupt data was detected.
     pub lies: u64,
-    /// Keys that have been evicted anywhere.
+    /// The keys that any node has evicted.
     evicted: BTreeSet<Key>,
     load_at: Micros,
 }
@@ -66,7 +69,7 @@ struct Download {
     source: Source,
     present: u64,
     size: u64,
-    /// The nodes to ask next.
+    /// The peers to try next.
     sources: VecDeque<NodeId>,
     leased: bool,
     keep: bool,
@@ -80,7 +83,7 @@ struct Download {
 enum Source {
     Asking,
     Upstream,
-    /// A granted liar's.
+    /// A dishonest node holds the lease and downloads nothing.
     Nothing,
     Peer(usize),
 }
@@ -95,38 +98,38 @@ struct Reader {
 }
 
 impl Data {
-    /// Returns the keys in a node's store.
+    /// Returns the keys in a node's cache.
     pub fn stored_at(&self, node: usize) -> impl Iterator<Item = Key> {
         self.stored.get(&node).into_iter().flatten().copied()
     }
 
-    /// How much upstream sends for a key.
+    /// Returns the size of the object for `key`, in bytes.
     pub fn size_of(&self, key: Key) -> u64 {
         self.sizes.get(&key).copied().unwrap_or(0)
     }
 
-    /// The nodes that have a key.
+    /// Returns the nodes that have `key` in their cache.
     pub fn holders(&self, key: Key) -> Vec<usize> {
         self.stored.iter().filter(|(_, keys)| keys.contains(&key)).map(|(node, _)| *node).collect()
     }
 
-    /// Those of `nodes` that have a key.
+    /// Returns the subset of `nodes` that have `key` in their cache.
     pub fn holders_among(&self, key: Key, nodes: &[usize]) -> Vec<usize> {
         nodes.iter().copied().filter(|node| self.holds(*node, key)).collect()
     }
 
-    /// How long the client took that waited longest, in seconds.
+    /// Returns the duration of the slowest client request, in seconds.
     pub fn slowest(&self) -> f64 {
         self.waits.iter().map(|(_, took)| *took).max().unwrap_or(0) as f64 / 1e6
     }
 
-    /// Whether no client waits at a node and it fetches nothing.
+    /// Returns whether `node` has no downloads and no waiting clients.
     pub fn is_quiet_at(&self, node: usize) -> bool {
         let fetches = self.downloads.keys().any(|(at, _)| *at == node);
         !fetches && !self.readers.iter().any(|reader| reader.node == node)
     }
 
-    /// Whether nobody waits and nothing moves.
+    /// Returns whether the whole site has no downloads and no waiting clients.
     pub fn is_quiet(&self) -> bool {
         self.downloads.is_empty() && self.readers.is_empty()
     }
@@ -135,7 +138,7 @@ impl Data {
         Version(key.0)
     }
 
-    /// Drops a node's downloads; its store stays.
+    /// Drops the downloads of a crashed node. Its cache survives.
     pub(crate) fn crashed(&mut self, node: usize) {
         self.downloads.retain(|(at, _), _| *at != node);
     }
@@ -144,7 +147,7 @@ impl Data {
         self.stored.get(&node).is_some_and(|keys| keys.contains(&key))
     }
 
-    /// Returns how much of a key can be read at a node now.
+    /// Returns how many bytes of `key` can be read from `node` now.
     fn readable(&self, node: usize, key: Key) -> Option<u64> {
         if self.holds(node, key) {
             return self.sizes.get(&key).copied();
@@ -154,25 +157,25 @@ impl Data {
 }
 
 impl World {
-    /// Upstream has something of this size.
+    /// Makes an object of `size` bytes available upstream.
     pub fn publish(&mut self, key: Key, size: u64) {
         self.data.sizes.insert(key, size);
     }
 
-    /// Puts an object into a node's store, as if fetched long ago.
+    /// Puts an object into a node's cache without a download.
     pub fn put(&mut self, node: usize, key: Key) {
         self.data.stored.entry(node).or_default().insert(key);
         self.feed(node, Input::Stored(key));
     }
 
-    /// A node's operator wants all to forget an object.
+    /// Starts a site-wide purge of `key` on `node`, as an operator would.
     pub fn purge(&mut self, node: usize, key: Key) {
         self.evict(node, key);
         let (id, what) = (self.rng.next(), What::Keys(Few::of([key])));
         self.feed(node, Input::Forget { id, what, cause: Cause::Purged, answer: true });
     }
 
-    /// A node evicts an object.
+    /// Evicts an object from a node's cache.
     pub fn evict(&mut self, node: usize, key: Key) {
         if self.data.stored.get_mut(&node).is_some_and(|keys| keys.remove(&key)) {
             self.data.evicted.insert(key);
@@ -180,20 +183,20 @@ impl World {
         }
     }
 
-    /// A client asks a node for an object.
+    /// Sends a client request for `key` to `node`.
     pub fn request(&mut self, node: usize, key: Key) {
         self.data.readers.push(Reader { node, key, got: 0, began: self.now, progress_at: self.now });
         self.ask_node(node, key);
         self.want_pump(MILLI);
     }
 
-    /// A client's request makes a node ask whether what it has is current.
+    /// Makes `node` check whether `key` was revalidated within `age`, as a client request would.
     pub fn confirm(&mut self, node: usize, key: Key, age: Duration) {
         self.feed(node, Input::Confirm { key, age });
     }
 
     fn ask_node(&mut self, node: usize, key: Key) {
-        // A sleeping node finds the client when it wakes, and treats it as one that was let go.
+        // A frozen node handles the request after it resumes, when `settle_readers` finds a client without a download.
         if !self.responds(node) {
             return;
         }
@@ -229,7 +232,7 @@ impl World {
         self.want_pump(MILLI);
     }
 
-    /// Turns to the next source: another peer, or whom the home names.
+    /// Switches to the next peer in the plan, or requests a download lease if none is left.
     fn next_source(&mut self, node: usize, key: Key, broken: Option<NodeId>) {
         let own = self.nodes[node].id;
         let now = self.now;
@@ -258,7 +261,7 @@ impl World {
         }
     }
 
-    /// Carries out an output of the cluster that concerns data.
+    /// Carries out a state machine output that concerns the data plane.
     pub(crate) fn moved(&mut self, node: usize, output: Output) {
         match output {
             Output::Granted { key, shared } => self.granted(node, key, shared),
@@ -312,7 +315,7 @@ impl World {
         }
     }
 
-    /// Names the figure for the reason why a key has to be fetched again.
+    /// Returns the name of the measurement that counts the reason why `key` must be downloaded again.
     fn why_lost(&self, key: Key) -> &'static str {
         if !self.data.holders(key).is_empty() {
             "refetched per object: holders away"
@@ -332,7 +335,7 @@ impl World {
             .any(|other| other != node && sound(other) && (self.data.holds(other, key) || fetches(other)))
     }
 
-    /// Moves bytes for a moment.
+    /// Advances all transfers by one time step.
     pub(crate) fn pump(&mut self) {
         if self.data.is_quiet() {
             return self.report_loads(true);
@@ -340,7 +343,7 @@ impl World {
         let step = match self.data.downloads.len() + self.data.readers.len() {
             0..=64 => 5 * MILLI,
             65..=4000 => 20 * MILLI,
-            // Thousands of clients: what is lost in precision is little beside the minutes that they wait.
+            // With thousands of clients, a coarse step loses little precision compared to waits of several minutes.
             _ => 100 * MILLI,
         };
         self.move_bytes(step);
@@ -478,7 +481,7 @@ impl World {
         if download.keep {
             self.put(node, key);
         } else {
-            // Passed through to who reads here, without being kept.
+            // The object was streamed to the node's clients without being cached.
             for reader in self.data.readers.iter_mut().filter(|reader| reader.node == node && reader.key == key) {
                 reader.got = download.size;
             }
@@ -520,7 +523,7 @@ impl World {
             self.data.retries += 1;
             self.ask_node(node, key);
         }
-        // A client whose node has let go of what it was promised asks again.
+        // Start a download for any client whose node neither has the object nor is downloading it.
         let orphans: Vec<(usize, Key)> = self
             .data
             .readers

@@ -1,5 +1,5 @@
-//! Many nodes in virtual time, on the protocol's code: the same state machine that runs in the daemon, with a net, stores and clients
-//! that are made up. The same seed gives the same run to the last byte.
+//! Simulates many nodes in virtual time. The nodes run the same state machine as the daemon, with a simulated network,
+//! caches and clients. A given seed always reproduces exactly the same run.
 #![warn(missing_docs)]
 
 pub mod checks;

@@ -1,4 +1,4 @@
-//! Runs scenarios and prints the table; writes JSON and charts where it is told to.
+//! Runs scenarios and prints a table of results. With `--out`, also writes JSON and charts.
 //!
 //! `imirror-simulations [--nodes 10,100] [--seeds 3] [--scenario NAME,NAME|none] [--with results.json] [--out FOLDER]`
 
@@ -11,9 +11,9 @@ use imirror_simulations::scenarios::{ALL, Outcome};
 struct Wishes {
     nodes: Vec<usize>,
     seeds: std::ops::Range<u64>,
-    /// Some, or all.
+    /// The scenarios to run, or `None` for all.
     scenarios: Option<Vec<String>>,
-    /// Results of earlier runs, to be reported with those of this one.
+    /// Result files from earlier runs to include in the report.
     with: Vec<PathBuf>,
     out: Option<PathBuf>,
 }
@@ -107,7 +107,7 @@ fn write(folder: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// File, title, what the axes show, and the lines.
+/// A chart's file name, title, x-axis label, y-axis label and data series.
 type Chart = (&'static str, &'static str, &'static str, &'static str, Vec<Series>);
 
 fn charts(outcomes: &[Outcome]) -> Vec<Chart> {

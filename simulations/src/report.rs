@@ -1,4 +1,4 @@
-//! Results for people and programs: a table, JSON, and line charts as SVG.
+//! Formats simulation results as a Markdown table and as SVG line charts.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::scenarios::Outcome;
 
-/// A line of a chart.
+/// One line in a chart.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Series {
-    /// The quantity that it shows.
+    /// The label in the legend.
     pub name: String,
-    /// From left to right.
+    /// The `(x, y)` points, from left to right.
     pub points: Vec<(f64, f64)>,
 }
 
@@ -21,7 +21,7 @@ const HEIGHT: f64 = 400.0;
 const MARGIN: f64 = 60.0;
 const COLOURS: [&str; 6] = ["#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377"];
 
-/// A line chart. Both axes begin at zero.
+/// Renders a line chart as SVG. Both axes start at zero.
 pub fn chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
     let points = || series.iter().flat_map(|line| &line.points);
     let right = points().map(|(x, _)| *x).fold(f64::MIN_POSITIVE, f64::max);
@@ -77,7 +77,7 @@ pub fn chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
     svg
 }
 
-/// A table in Markdown: a row for each figure of each scenario, a column for each size.
+/// Renders a Markdown table with a row for each measurement of each scenario and a column for each site size.
 pub fn table(outcomes: &[Outcome]) -> String {
     let mut sizes: Vec<usize> = outcomes.iter().map(|outcome| outcome.nodes).collect();
     sizes.sort_unstable();
@@ -99,7 +99,7 @@ pub fn table(outcomes: &[Outcome]) -> String {
     text
 }
 
-/// The mean over all seeds, and the greatest where they differ.
+/// Formats the mean over all seeds, and adds the maximum if it is noticeably higher.
 fn cell(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> String {
     let values = values(outcomes, scenario, name, size);
     let Some(mean) = mean(&values) else { return String::new() };
@@ -108,7 +108,7 @@ fn cell(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> String
     if most > mean * 1.005 { format!("{} (at most {})", short(mean), short(most)) } else { short(mean) }
 }
 
-/// How a figure of a scenario, the mean over all seeds, grows with the number of nodes.
+/// Returns a scenario's measurement as a function of the number of nodes, averaged over all seeds.
 pub fn by_size(outcomes: &[Outcome], scenario: &str, name: &str) -> Series {
     let sizes: BTreeSet<usize> = outcomes.iter().map(|outcome| outcome.nodes).collect();
     let point = |size: usize| Some((size as f64, mean(&values(outcomes, scenario, name, size))?));

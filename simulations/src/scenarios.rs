@@ -1,4 +1,5 @@
-//! Stories with trouble in them. Each ends with the trouble over and everything in order by a limit, or says what is wrong.
+//! Fault scenarios. After the faults stop, each scenario checks that the site recovers within a time limit, and reports
+//! any violations.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,31 +16,31 @@ use crate::{Laws, report::Series};
 mod copies;
 pub use copies::{drain, loss_and_repair};
 
-/// The result of a scenario.
+/// The result of one run of a scenario.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Outcome {
-    /// Which.
+    /// The name of the scenario.
     pub scenario: String,
-    /// Of how many nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// With it, the run can be repeated.
+    /// The seed that reproduces this run.
     pub seed: u64,
-    /// Measured values, by name; the unit is part of the name.
+    /// The measurements, by name. The name includes the unit.
     pub figures: BTreeMap<String, f64>,
-    /// Of what the gossip of an idle site consists: bytes a second for each node, by kind of message.
+    /// The gossip traffic of an idle site by message kind, in bytes per second per node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub idle_by_kind: BTreeMap<u8, f64>,
-    /// How things went, to be drawn.
+    /// The data series for charts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub series: Vec<Series>,
-    /// Broken conditions. Empty: all is well.
+    /// The violated conditions. The run passed if this is empty.
     pub wrongs: Vec<String>,
 }
 
-/// A scenario.
+/// A scenario, which takes the number of nodes and a seed.
 pub type Scenario = fn(usize, u64) -> Outcome;
 
-/// All of them, by name.
+/// All scenarios with their names.
 pub const ALL: &[(&str, Scenario)] = &[
     ("cold start", cold_start),
     ("cold start by one address", cold_start_by_one_address),
@@ -55,7 +56,7 @@ pub const ALL: &[(&str, Scenario)] = &[
 ];
 
 const MB: u64 = 1 << 20;
-/// When the trouble is over all must be well by then.
+/// The time within which the site must recover after the faults stop.
 const LIMIT: Duration = Duration::from_secs(90);
 
 struct Story {
@@ -78,7 +79,7 @@ impl Story {
         Self { outcome, world: World::new(laws, nodes, seed), rng: Rng::seeded(!seed) }
     }
 
-    /// All started within a tenth of a second, and members of each other.
+    /// Starts all nodes within 100 ms and waits until they agree on the members.
     fn started(scenario: &'static str, nodes: usize, seed: u64, laws: Laws) -> Self {
         let mut story = Self::new(scenario, nodes, seed, laws);
         story.start_all();
@@ -114,7 +115,8 @@ impl Story {
         self.outcome.figures.insert(name.into(), value);
     }
 
-    /// Waits until something is so, which it has to be by the limit.
+    /// Runs until the condition `so` holds, and records a violation if that takes longer than `limit`. Returns the
+    /// elapsed time.
     fn expect(&mut self, what: &'static str, limit: Duration, so: impl FnMut(&World) -> bool) -> Duration {
         let took = self.world.run_until(limit, so);
         if took.is_none() {
@@ -128,12 +130,12 @@ impl Story {
         self.rng.choose(&running).copied()
     }
 
-    /// The trouble is over: everything has to come into order, and then everybody wants the same new thing at once.
+    /// Checks that the site recovers, then makes all nodes request the same new object at once.
     fn end(mut self) -> Outcome {
         self.expect("agreement about members", LIMIT, members_agree);
         self.expect("end of downloads", LIMIT, |world| world.data.is_quiet());
         self.expect("agreement about inventories", LIMIT, inventories_agree);
-        // Nodes that were silent during the trouble are passed over for another second.
+        // Coordinators that were unresponsive during the faults are skipped for another second.
         self.world.run(Duration::from_secs(3));
         self.everybody_at_once();
         self.outcome.wrongs.extend(unsafe_things(&self.world));
@@ -157,7 +159,7 @@ impl Story {
         self.figure("upstream fetches of the last object", fetches as f64);
     }
 
-    /// Gossip of an idle site, in bytes a second for each node.
+    /// Measures the gossip traffic of an idle site, in bytes per second per node.
     fn idle_gossip(&mut self, seconds: u64) -> f64 {
         let sent = |world: &World| world.nodes.iter().map(|node| node.sent).sum::<u64>();
         let (before, kinds_before) = (sent(&self.world), self.world.sent_by_kind.clone());
@@ -174,7 +176,8 @@ impl Story {
     }
 }
 
-/// All nodes start at once; then each has something that all the others hear of; then nothing happens.
+/// Starts all nodes at once, then measures how fast all nodes learn of a cached object and how much an idle site
+/// gossips.
 pub fn cold_start(nodes: usize, seed: u64) -> Outcome {
     let mut story = Story::new("cold start", nodes, seed, Laws::default());
     story.start_all();
@@ -200,14 +203,14 @@ pub fn cold_start(nodes: usize, seed: u64) -> Outcome {
     story.world.run(Duration::from_secs(5));
     let gossip = story.idle_gossip(20);
     story.figure("gossip after the start B/s/node", gossip);
-    // News is told again for a minute.
+    // A new `Head` is repeated for a minute, so wait before measuring the steady state.
     story.world.run(Duration::from_secs(40));
     let gossip = story.idle_gossip(20);
     story.figure("idle gossip B/s/node", gossip);
     story.end()
 }
 
-/// All nodes start at once and know nothing but one of them.
+/// Starts all nodes at once, with a single seed address and no other discovery.
 pub fn cold_start_by_one_address(nodes: usize, seed: u64) -> Outcome {
     let mut story = Story::new("cold start by one address", nodes, seed, Laws::default());
     for node in 0..nodes {
@@ -219,7 +222,7 @@ pub fn cold_start_by_one_address(nodes: usize, seed: u64) -> Outcome {
     story.end()
 }
 
-/// Nodes crash, freeze and come back while clients want things.
+/// Crashes, freezes and restarts nodes while clients send requests.
 pub fn churn(nodes: usize, seed: u64) -> Outcome {
     let mut chance = Rng::seeded(seed ^ 0xc4);
     let laws = Laws {
@@ -236,7 +239,7 @@ pub fn churn(nodes: usize, seed: u64) -> Outcome {
         story.world.publish(*key, size);
     }
     for _ in 0..120 {
-        // The first few are wanted most.
+        // Skew the requests towards the first few keys.
         let wanted = story.rng.below(30) * story.rng.below(30) / 30;
         if let Some(node) = story.any_running() {
             story.world.request(node, keys[wanted as usize]);
@@ -252,7 +255,8 @@ pub fn churn(nodes: usize, seed: u64) -> Outcome {
             }
             3..=7 if !up => story.world.start(node),
             8 if up && story.world.responds(node) => {
-                // As a node does: first what others have too, and of that what another is to keep.
+                // Evict in the daemon's order: duplicates first, starting with those that another node is responsible
+                // for keeping.
                 let mut stored: Vec<Key> = story.world.data.stored_at(node).collect();
                 let cluster = story.world.nodes[node].cluster.as_ref();
                 let is_had = |key| cluster.map(|cluster| (cluster.copies_elsewhere(key) > 0, cluster.is_spare(key)));
@@ -273,7 +277,7 @@ pub fn churn(nodes: usize, seed: u64) -> Outcome {
     story.end()
 }
 
-/// The site falls into two, both halves go on, and it becomes one again.
+/// Partitions the site into two halves that keep serving, and then heals the partition.
 pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
     let mut story = Story::started("split and heal", nodes, seed, Laws::default());
     let keys: Vec<Key> = (0..10).map(key).collect();
@@ -287,7 +291,7 @@ pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
         }
         let took = story.expect("agreement within the halves", LIMIT, members_agree);
         story.figure("split noticed s", took.as_secs_f64() + 3.0);
-        // Shorter and longer than connections live.
+        // The pause can be shorter or longer than the idle timeout of connections.
         let pause = 1 + story.rng.below(20);
         story.world.run(Duration::from_secs(pause));
         (0..nodes).for_each(|node| story.world.set_island(node, 0));
@@ -297,17 +301,17 @@ pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
     story.end()
 }
 
-/// Clients want the same 500 MB at once, twenty for each node: nobody has it.
+/// Makes twenty clients per node request the same uncached 500 MB object at once.
 pub fn release_day(nodes: usize, seed: u64) -> Outcome {
     release(nodes, 20 * nodes, 500 * MB, seed)
 }
 
-/// The same of another size.
+/// Runs the release day scenario with the given number of clients and object size.
 pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
     let mut story = Story::started("release day", nodes, seed, Laws::default());
     let wanted = key(1);
     story.world.publish(wanted, size);
-    // All are set up by the same line, which names one of the nodes. Their addresses are any.
+    // All clients have random addresses and run the same setup command, which names one node.
     let named = story.rng.below(nodes as u64) as usize;
     for client in 0..clients {
         let address = story.rng.next();
@@ -328,7 +332,8 @@ pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
     let mut waits: Vec<f64> = data.waits.iter().map(|(_, took)| *took as f64 / 1e6).collect();
     waits.sort_unstable_by(f64::total_cmp);
     let (median, last) = (waits[waits.len() / 2], waits[waits.len() - 1]);
-    // The time that the wires need: the uplink for one copy, and each node's line for its clients and, as the mean of all, one more node.
+    // Compute the theoretical minimum time. The uplink carries one copy, and each node's link carries one copy per
+    // client plus, on average, one for a peer.
     let mut clients_of = vec![0; nodes];
     data.waits.iter().for_each(|(node, _)| clients_of[*node] += 1);
     let of_uplink = size as f64 / story.world.laws.uplink as f64;
@@ -353,7 +358,7 @@ pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
     story.end()
 }
 
-/// Each node in turn leaves and comes back with a newer version, under load.
+/// Restarts each node with a newer protocol version, one at a time and under load.
 pub fn rolling_upgrade(nodes: usize, seed: u64) -> Outcome {
     let mut story = Story::started("rolling upgrade", nodes, seed, Laws::default());
     let keys: Vec<Key> = (0..10).map(key).collect();
@@ -375,7 +380,7 @@ pub fn rolling_upgrade(nodes: usize, seed: u64) -> Outcome {
             story.world.run(Duration::from_millis(400));
         }
         story.world.start(node);
-        // Its clients come back at once.
+        // The node's clients return as soon as it has started.
         let wanted = keys[story.rng.below(10) as usize];
         story.world.request(node, wanted);
         story.world.run(Duration::from_secs(2));
@@ -389,7 +394,8 @@ pub fn rolling_upgrade(nodes: usize, seed: u64) -> Outcome {
     story.end()
 }
 
-/// One in five lies: about what it has, with the bytes it sends, by not doing what it was granted, and in what it says.
+/// Makes one node in five dishonest. These nodes advertise objects falsely, serve corrupt bytes, ignore their download
+/// leases and send invalid messages.
 pub fn lies(nodes: usize, seed: u64) -> Outcome {
     let mut story = Story::started("lies", nodes, seed, Laws::default());
     let keys: Vec<Key> = (0..20).map(key).collect();
@@ -416,7 +422,7 @@ pub fn lies(nodes: usize, seed: u64) -> Outcome {
     story.end()
 }
 
-/// Clocks jump forward, nodes restart with clocks that went back.
+/// Makes clocks jump forward, and restarts nodes with clocks that have gone back.
 pub fn clock_jumps(nodes: usize, seed: u64) -> Outcome {
     let mut story = Story::started("clock jumps", nodes, seed, Laws::default());
     let keys: Vec<Key> = (0..10).map(key).collect();
@@ -442,7 +448,7 @@ pub fn clock_jumps(nodes: usize, seed: u64) -> Outcome {
     story.end()
 }
 
-/// One node in five has a disk that does nothing in every other second. Others have what it has, too.
+/// Gives one node in five a disk that stalls every other second. Healthy nodes have copies of the same objects.
 pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
     let mut story = Story::started("slow disk", nodes, seed, Laws::default());
     let keys: Vec<Key> = (0..20).map(key).collect();
@@ -478,12 +484,12 @@ fn members_of(world: &World, node: usize) -> usize {
     world.nodes[node].cluster.as_ref().map_or(0, |cluster| cluster.members().len())
 }
 
-/// A key that looks random.
+/// Returns a pseudo-random key derived from `number`.
 pub fn key(number: u64) -> Key {
     Key(NodeId::of_public_key(&number.to_le_bytes()).0)
 }
 
-/// A node drains, and offers others all that it has.
+/// Starts a drain on `node` and offers all its objects to the other nodes.
 fn offer_all(world: &mut World, node: usize) {
     let stored: Vec<Key> = world.data.stored_at(node).collect();
     world.feed(node, Input::Drain(true));

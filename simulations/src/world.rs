@@ -1,7 +1,8 @@
-//! A site in virtual time: nodes, the net between them, and the events that come about.
+//! A site in virtual time: the nodes, the network between them, and the event queue.
 //!
-//! The net delivers streams in order and datagrams when it pleases, delays everything by latency and by the bytes ahead in the sender's
-//! line, loses some, and can be cut in two. A dead node is silent: others find out by time-outs, as over QUIC.
+//! The network delivers streams in order and datagrams in any order. Each message is delayed by latency and by the
+//! bytes queued on the sender's link. The network can lose packets and can be partitioned. A crashed node sends
+//! nothing, so peers detect the crash by timeouts, as they do with QUIC.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -13,7 +14,7 @@ use imirror_protocol::{Cluster, Config, ConnectionId, Incarnation, Input, Instan
 use crate::data::Data;
 use crate::rng::Rng;
 
-/// Microseconds since the world began.
+/// Microseconds since the start of the simulation.
 pub type Micros = u64;
 
 /// One second.
@@ -21,27 +22,27 @@ pub const SECOND: Micros = 1_000_000;
 /// One millisecond.
 pub const MILLI: Micros = 1_000;
 
-/// A connection without a sign of life ends after this.
+/// The idle timeout of a connection.
 const IDLE: Micros = 10 * SECOND;
-/// A dial that nobody answers fails after this.
+/// Timeout for a dial that gets no response.
 const DIAL_FAILS: Micros = SECOND;
-/// IP, UDP and QUIC around each message.
+/// The size of the IP, UDP and QUIC headers of each message, in bytes.
 const HEADERS: u64 = 48;
-/// No sound driver is given more to do by one event than this.
+/// The maximum number of outputs for one input. More than this counts as a violation.
 const OUTPUTS_MAX: usize = 20_000;
 
-/// The laws of this world.
+/// The parameters of the simulated network.
 #[derive(Clone, Debug)]
 pub struct Laws {
-    /// One way, least and most.
+    /// The minimum and maximum one-way latency.
     pub latency: (Micros, Micros),
-    /// Packets lost, in a million.
+    /// The packet loss rate, in parts per million.
     pub loss: u32,
-    /// Each node's line, bytes a second, each way.
+    /// The bandwidth of each node's link, in bytes per second in each direction.
     pub line: u64,
-    /// The site's line to the world, bytes a second.
+    /// The bandwidth of the site's uplink, in bytes per second.
     pub uplink: u64,
-    /// To upstream and back.
+    /// The round-trip time to upstream.
     pub upstream_latency: Micros,
 }
 
@@ -51,46 +52,46 @@ impl Default for Laws {
     }
 }
 
-/// One machine.
+/// A simulated machine.
 pub struct Node {
-    /// Its name.
+    /// The node's ID.
     pub id: NodeId,
-    /// The state machine that runs there; nothing while it is down.
+    /// The node's state machine, or `None` while the node is down.
     pub cluster: Option<Cluster>,
-    /// Its own clock when the world's shows zero.
+    /// The offset of the node's monotonic clock from simulation time.
     clock: Micros,
-    /// Grows with every start.
+    /// The node's wall clock in milliseconds, which provides its incarnation and advances at every start.
     lives: u64,
     started: Micros,
-    /// Its island: it can reach the nodes there.
+    /// The node's network partition. It can reach only nodes in the same partition.
     pub island: u8,
     frozen_until: Micros,
     wake: Option<Micros>,
     connections: BTreeMap<NodeId, Vec<u64>>,
     line_free: Micros,
     config: Config,
-    /// Machines that it has met: they are in a file, and it tries them when it starts again.
+    /// The nodes that this node has connected to. They survive a restart, like the daemon's file of peer addresses.
     remembered: BTreeSet<usize>,
-    /// Bytes of messages and their headers that it has sent.
+    /// The bytes that the node has sent in control messages, including packet headers.
     pub sent: u64,
-    /// Its complaints about peers, with the reasons.
+    /// The peers that the node reported as misbehaving, with the reasons.
     pub complaints: Vec<(NodeId, Why)>,
-    /// How often it was told that somebody has its key.
+    /// The number of times that the node reported a duplicate identity.
     pub duplicates: u64,
-    /// It lies: see [`crate::data`].
+    /// Whether the node is dishonest. See [`crate::data`].
     pub liar: bool,
-    /// Its disk does nothing in every other second.
+    /// Whether the node's disk stalls every other second.
     pub slow_disk: bool,
 }
 
 struct Connection {
     ends: [usize; 2],
     open: [bool; 2],
-    /// When the last message of the stream to each end arrives.
+    /// The arrival time of the last stream message sent to each end.
     last: [Micros; 2],
-    /// Since when no packet has come through.
+    /// When the connection was cut, if it is cut.
     cut: Option<Micros>,
-    /// Messages that the stream holds back while nothing comes through.
+    /// The stream messages that are held back while the connection is cut.
     held: Vec<(usize, Vec<u8>)>,
 }
 
@@ -106,15 +107,15 @@ enum Event {
     Pump,
 }
 
-/// Everything there is.
+/// The complete state of a simulation.
 pub struct World {
-    /// The laws of this world.
+    /// The network parameters.
     pub laws: Laws,
-    /// The time.
+    /// The current simulation time.
     pub now: Micros,
-    /// All machines.
+    /// All nodes, including those that are down.
     pub nodes: Vec<Node>,
-    /// The model of stores, downloads and clients.
+    /// The model of caches, downloads and clients.
     pub data: Data,
     pub(crate) rng: Rng,
     queue: BinaryHeap<Reverse<(Micros, u64)>>,
@@ -124,18 +125,18 @@ pub struct World {
     next_connection: u64,
     indices: BTreeMap<NodeId, usize>,
     pumping: bool,
-    /// Messages delivered.
+    /// The number of messages delivered.
     pub delivered: u64,
-    /// Bytes of messages and their headers that all have sent, by kind: see [`imirror_protocol::message::Message::kind`].
+    /// The bytes sent by all nodes, including packet headers, by [`imirror_protocol::message::Message::kind`].
     pub sent_by_kind: BTreeMap<u8, u64>,
-    /// Broken conditions.
+    /// The violated conditions.
     pub wrongs: Vec<String>,
-    /// Everything that was delivered and when, in one number: two runs of one seed must agree.
+    /// A hash of all delivered messages and their times. Two runs with the same seed must produce the same value.
     pub trace: u64,
 }
 
 impl World {
-    /// A world of `count` machines, all of them down.
+    /// Creates a simulation with `count` nodes, all of which are down.
     pub fn new(laws: Laws, count: usize, seed: u64) -> Self {
         let mut rng = Rng::seeded(seed);
         let node = |number: usize| Node {
@@ -179,18 +180,18 @@ impl World {
         }
     }
 
-    /// Changes how a node is configured when it next starts.
+    /// Changes the configuration that a node uses at its next start.
     pub fn configure(&mut self, node: usize, change: impl FnOnce(&mut Config)) {
         change(&mut self.nodes[node].config);
     }
 
-    /// Gives two machines the same key.
+    /// Gives node `to` the identity of node `from`, as if its private key had been copied.
     pub fn clone_identity(&mut self, from: usize, to: usize) {
         self.nodes[to].id = self.nodes[from].id;
     }
 
-    /// Starts a node that is down. It has what its store has, and knows the addresses in its configuration and those where it has met
-    /// others in earlier lives.
+    /// Starts a node that is down. The node keeps its cache, and knows its configured seeds and the peers from earlier
+    /// runs.
     pub fn start(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         assert!(node.cluster.is_none(), "it runs already");
@@ -210,26 +211,26 @@ impl World {
         }
     }
 
-    /// Starts a node whose wall clock has gone back since its last life.
+    /// Starts a node whose wall clock has gone back since its previous run.
     pub fn start_in_the_past(&mut self, number: usize) {
         self.jump_wall_clock(number, -50_000);
         self.start(number);
     }
 
-    /// A node's wall clock jumps by so many milliseconds, which it notices when it next starts.
+    /// Moves a node's wall clock by `millis` milliseconds. This takes effect at its next start.
     pub fn jump_wall_clock(&mut self, number: usize, millis: i64) {
         let node = &mut self.nodes[number];
         node.lives = node.lives.saturating_add_signed(millis);
     }
 
-    /// Every node is told of all the others' addresses, as by mDNS.
+    /// Announces every node to all others, as mDNS would.
     pub fn announce_all(&mut self) {
         for number in 0..self.nodes.len() {
             self.announce(number);
         }
     }
 
-    /// A node is told of all the others' addresses, and they of its.
+    /// Announces a node to all others, and all others to that node.
     pub fn announce(&mut self, number: usize) {
         for other in (0..self.nodes.len()).filter(|other| *other != number) {
             self.feed(other, Input::Discovered { address: address(number), peer: Some(self.nodes[number].id) });
@@ -237,7 +238,7 @@ impl World {
         }
     }
 
-    /// kill -9: the others are left to find out.
+    /// Stops a node without notifying its peers, like `kill -9`.
     pub fn crash(&mut self, number: usize) {
         self.nodes[number].cluster = None;
         self.nodes[number].connections.clear();
@@ -245,7 +246,7 @@ impl World {
         self.check_connections();
     }
 
-    /// A node says goodbye and is gone.
+    /// Shuts a node down cleanly, notifying its peers.
     pub fn leave(&mut self, number: usize) {
         self.feed(number, Input::Leave);
         let open: Vec<u64> = self.nodes[number].connections.values().flatten().copied().collect();
@@ -255,57 +256,57 @@ impl World {
         self.crash(number);
     }
 
-    /// A node does nothing for so long, then finds everything that came meanwhile.
+    /// Suspends a node for `micros`. It handles the queued events when it resumes.
     pub fn freeze(&mut self, number: usize, micros: Micros) {
         let node = &mut self.nodes[number];
         node.frozen_until = node.frozen_until.max(self.now + micros);
     }
 
-    /// A node's clock jumps forward.
+    /// Moves a node's monotonic clock forward.
     pub fn jump_clock(&mut self, number: usize, micros: Micros) {
         self.nodes[number].clock += micros;
         self.feed(number, Input::Tick);
     }
 
-    /// Puts a node on an island.
+    /// Moves a node to a network partition.
     pub fn set_island(&mut self, number: usize, island: u8) {
         self.nodes[number].island = island;
         self.check_connections();
     }
 
-    /// Whether packets get from one to the other.
+    /// Returns whether packets from node `from` reach node `to`.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         let (from, to) = (&self.nodes[from], &self.nodes[to]);
         from.island == to.island && from.cluster.is_some() && to.cluster.is_some()
     }
 
-    /// Whether a node runs and is not frozen.
+    /// Returns whether a node is running and not frozen.
     pub fn responds(&self, number: usize) -> bool {
         self.nodes[number].cluster.is_some() && self.nodes[number].frozen_until <= self.now
     }
 
-    /// Whether a node's disk reads and writes now.
+    /// Returns whether a node's disk is responsive at this moment.
     pub fn disk_works(&self, number: usize) -> bool {
         !self.nodes[number].slow_disk || (self.now / SECOND).is_multiple_of(2)
     }
 
-    /// Whether a node has run, and been awake, for so long.
+    /// Returns whether a node has been running without a freeze for at least `micros`.
     pub fn awake_for(&self, number: usize, micros: Micros) -> bool {
         let node = &self.nodes[number];
         node.cluster.is_some() && node.frozen_until.max(node.started) + micros <= self.now
     }
 
-    /// All that run.
+    /// Returns the indices of all running nodes.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|number| self.nodes[*number].cluster.is_some()).collect()
     }
 
-    /// Which machine has this name.
+    /// Returns the index of the node with this ID.
     pub fn index(&self, id: NodeId) -> usize {
         self.indices[&id]
     }
 
-    /// Lets time pass.
+    /// Advances the simulation by `duration`.
     pub fn run(&mut self, duration: Duration) {
         let end = self.now + duration.as_micros() as Micros;
         while let Some(Reverse((at, number))) = self.queue.peek().copied().filter(|Reverse((at, _))| *at <= end) {
@@ -318,7 +319,8 @@ impl World {
         self.now = end;
     }
 
-    /// Lets time pass until something is so, looking every 10 ms at first and later less often; `None` when it is not by the limit.
+    /// Advances the simulation until the condition `so` holds, checking every 10 ms at first and less often later.
+    /// Returns the elapsed time, or `None` if `limit` is reached first.
     pub fn run_until(&mut self, limit: Duration, mut so: impl FnMut(&Self) -> bool) -> Option<Duration> {
         let begin = self.now;
         while !so(self) {
@@ -331,7 +333,7 @@ impl World {
         Some(Duration::from_micros(self.now - begin))
     }
 
-    /// Tells a node something, and does what it then wants done.
+    /// Passes `input` to a node and carries out the resulting outputs.
     pub fn feed(&mut self, number: usize, input: Input) {
         let node = &mut self.nodes[number];
         let now = Instant::from_micros(self.now + node.clock);
@@ -351,13 +353,14 @@ impl World {
         }
     }
 
-    /// Sends any bytes on the connection between two nodes, as if the first's protocol had wanted that.
+    /// Sends arbitrary bytes on the control stream between two nodes, as if the state machine of `from` had produced
+    /// them.
     pub fn inject(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
         let to = self.nodes[to].id;
         self.send(from, to, bytes, Lane::Stream);
     }
 
-    /// Upstream will answer a question of this node's.
+    /// Schedules upstream's response to a node's revalidation request.
     fn ask_upstream(&mut self, number: usize, key: Key) {
         self.data.questions += 1;
         let life = self.nodes[number].lives;
@@ -410,7 +413,7 @@ impl World {
         } else if connection.cut.is_some() {
             connection.held.push((end, bytes));
         } else {
-            // A lost packet is sent again after a while.
+            // A lost stream packet is retransmitted after a delay.
             let arrival = ready + latency + if lost { 50 * MILLI } else { 0 };
             connection.last[end] = connection.last[end].max(arrival);
             let arrival = connection.last[end];
@@ -418,7 +421,7 @@ impl World {
         }
     }
 
-    /// One end closes a connection; the other learns of it if it can.
+    /// Closes one end of a connection. The other end is notified unless the connection is cut.
     fn close(&mut self, number: usize, id: u64) {
         let latency = self.latency();
         let Some(connection) = self.connections.get_mut(&id) else { return };
@@ -441,7 +444,7 @@ impl World {
         }
     }
 
-    /// Nodes have died or moved to islands: connections are cut or whole again.
+    /// Cuts or restores connections after a node has crashed or changed its partition.
     fn check_connections(&mut self) {
         let ids: Vec<u64> = self.connections.keys().copied().collect();
         for id in ids {
@@ -572,7 +575,7 @@ impl World {
         }
     }
 
-    /// Sees to it that the data plane gets its turn.
+    /// Schedules a step of the data plane, unless one is already scheduled.
     pub(crate) fn want_pump(&mut self, after: Micros) {
         if !self.pumping {
             self.pumping = true;
@@ -592,7 +595,7 @@ impl World {
     }
 }
 
-/// Returns the address of a machine.
+/// Returns the address of a node.
 pub fn address(number: usize) -> SocketAddr {
     let [_, _, high, low] = (number as u32).to_be_bytes();
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, high, low)), 3142)

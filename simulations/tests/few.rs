@@ -1,4 +1,4 @@
-//! Two or three nodes: every rule of the state machine on its own.
+//! Tests of individual state machine rules, in sites of a few nodes.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ fn key(number: u64) -> Key {
     Key(NodeId::of_public_key(&number.to_le_bytes()).0)
 }
 
-/// A key whose home is a given node.
+/// Returns a key whose coordinator is the node `home`.
 fn key_at_home(world: &World, home: usize) -> Option<Key> {
     let cluster = world.nodes[home].cluster.as_ref()?;
     (0..1000).map(key).find(|key| cluster.home_of(*key) == cluster.own())
@@ -82,7 +82,7 @@ fn when_the_fetcher_dies_another_goes_on() {
         world.crash(1);
         world.run_until(seconds(30), |world| world.data.is_quiet()).expect("served");
         assert_eq!(world.data.upstream_fetches[&key], 2, "the home is {home}");
-        // The second does not fetch again what it had got from the first.
+        // The second downloader resumes after the bytes that it received from the first.
         assert!(world.data.upstream_bytes[&key] < 55 * MB, "{} bytes", world.data.upstream_bytes[&key]);
         assert_safe(&world);
     }
@@ -94,7 +94,7 @@ fn when_the_home_dies_nobody_waits() {
     let key = key_at_home(&world, 0).unwrap();
     world.publish(key, MB);
     world.crash(0);
-    // Before anybody has noticed.
+    // Send the requests before any node has detected the crash.
     world.request(1, key);
     world.request(2, key);
     world.run_until(seconds(5), |world| world.data.is_quiet()).expect("served");
@@ -193,7 +193,7 @@ fn a_node_of_another_version_is_refused_and_no_trouble() {
     assert_eq!([members(0), members(1), members(2)], [1, 1, 0]);
     assert!(world.nodes[0].sent < 60_000, "refusals are rare: {} bytes", world.nodes[0].sent);
     assert_safe(&world);
-    // Upgraded, it is welcome.
+    // After an upgrade to a compatible version, the node can join.
     world.crash(2);
     world.configure(2, |config| config.speaks = 1..=6);
     world.start(2);
@@ -225,7 +225,7 @@ fn an_offender_is_put_aside_and_nobody_else_notices() {
 fn a_flood_is_answered_in_part_only() {
     let mut world = site(2, 11);
     world.nodes[1].liar = true;
-    // A thousand questions for the whole inventory in each message, for a while.
+    // Repeatedly send batches of 50 requests for the whole inventory.
     let ask = [7, 4, 0, 128, 1, 0].repeat(50);
     for _ in 0..2000 {
         world.inject(1, 0, ask.clone());
@@ -275,7 +275,7 @@ fn two_nodes_with_one_key_notice_it_without_a_third() {
 fn a_node_that_meets_itself_is_no_double() {
     let mut world = World::new(Laws::default(), 1, 23);
     let own = imirror_simulations::world::address(0);
-    // Its own address, as others see it, is not among those that it knows.
+    // The node does not know that the seed address is its own.
     world.configure(0, |config| {
         config.addresses = vec![];
         config.seeds = vec![own];
@@ -312,7 +312,7 @@ fn clocks_a_day_off_are_no_trouble() {
     world.put(1, KEY);
     let agree = |world: &World| members_agree(world) && inventories_agree(world) && holders_known(world, KEY);
     world.run_until(seconds(10), agree).expect("known");
-    // A day back, right again, a day ahead, right again.
+    // The clock goes back a day, is corrected, goes forward a day, and is corrected again.
     for jump in [-DAY, DAY, DAY, -DAY] {
         world.crash(1);
         world.run(seconds(1));
@@ -322,7 +322,7 @@ fn clocks_a_day_off_are_no_trouble() {
         world.run_until(seconds(10), agree).expect("joined");
         assert!(world.nodes.iter().all(|node| node.duplicates == 0), "{jump}");
     }
-    // As a suspended machine sees it when it wakes up.
+    // A machine sees such a jump when it resumes from suspend.
     world.jump_clock(2, DAY as u64 * 1000);
     world.run_until(seconds(10), agree).expect("it jumped");
     world.request(0, KEY);
@@ -353,7 +353,7 @@ fn who_slept_hears_what_happened_before_it_goes_upstream() {
         let mut world = site(3, seed);
         world.publish(KEY, MB);
         world.freeze(0, 4_000_000);
-        // Long enough to be taken for dead.
+        // Wait long enough for the peers to declare the frozen node dead.
         world.run(Duration::from_millis(3000));
         world.request(1, KEY);
         world.run(Duration::from_millis(900));
@@ -449,21 +449,21 @@ fn what_is_purged_is_forgotten_by_all_and_by_who_was_away() {
         world.publish(KEY, MB);
         (0..4).for_each(|node| world.put(node, KEY));
         world.run_until(seconds(5), |world| holders_known(world, KEY)).expect("known");
-        // One is away, one hangs, and of the others all are to forget it.
+        // Issue the purge while one node is down and another is frozen.
         world.crash(3);
         world.freeze(2, 3_000_000);
         world.purge(0, KEY);
         world.run_until(seconds(10), |world| world.data.holders(KEY) == [3]).expect("forgotten by all that are here");
         let [(objects, nodes, _)] = world.data.forgotten[..] else { panic!("{:?}", world.data.forgotten) };
         assert!((1..=2).contains(&objects) && u64::from(nodes) == objects, "seed {seed}: {:?}", world.data.forgotten);
-        // Nobody who gave the order is there any more when the last one comes back.
+        // The node that issued the purge is down by the time the last node returns.
         world.run(seconds(60));
         world.crash(0);
         world.run(seconds(5));
         world.start(3);
         world.announce(3);
         world.run_until(seconds(5), |world| world.data.holders(KEY).is_empty()).expect("told of it when it was back");
-        // Fetched after the order, so it stays.
+        // A copy downloaded after the purge must be kept.
         world.run(seconds(5));
         world.request(1, KEY);
         world.run_until(seconds(30), |world| world.data.is_quiet()).expect("served");

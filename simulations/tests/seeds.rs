@@ -1,12 +1,12 @@
-//! A few hundred runs of all scenarios. A failure names what repeats it:
-//! `cargo run -p imirror-simulations -- --scenario NAME --nodes COUNT --seeds FROM..TO`.
+//! Runs the scenarios with several hundred seeds in total. A failure prints the scenario, node count and seed.
+//! Reproduce it with `cargo run -p imirror-simulations -- --scenario NAME --nodes COUNT --seeds FROM..TO`.
 
 use imirror_simulations::scenarios::{
     Outcome, Scenario, churn, clock_jumps, cold_start, cold_start_by_one_address, drain, lies, loss_and_repair,
     release, rolling_upgrade, slow_disk, split_and_heal,
 };
 
-/// Sites of three to eight nodes.
+/// Runs `scenario` for each seed, with three to eight nodes, and asserts that every run passes.
 #[track_caller]
 fn all_well(scenario: Scenario, seeds: std::ops::Range<u64>) -> Vec<Outcome> {
     let outcomes: Vec<Outcome> = seeds.map(|seed| scenario(3 + seed as usize % 6, seed)).collect();
@@ -47,7 +47,7 @@ fn churn_second_half() {
 fn splits() {
     for outcome in all_well(split_and_heal, 0..50) {
         at_most(&outcome, "split noticed s", 5.0);
-        // A dial may have failed just before the healing.
+        // The limit allows for a dial that failed just before the partition healed.
         at_most(&outcome, "first healing s", 15.0);
         at_most(&outcome, "second healing s", 15.0);
     }
@@ -68,7 +68,7 @@ fn liars() {
 #[test]
 fn slow_disks() {
     for outcome in all_well(slow_disk, 0..50) {
-        // As long as the disk does nothing, or until another is asked, and the transfer.
+        // The limit covers the wait for the disk or the switch to another peer, plus the transfer.
         at_most(&outcome, "slowest client s", 0.5);
     }
 }

@@ -1,4 +1,5 @@
-//! Stories of copies: nodes that hand over what they have before they go, and one that is lost without having done so.
+//! Replication scenarios: nodes that hand over their objects before leaving, and a node that is lost without a
+//! handover.
 
 use std::time::Duration;
 
@@ -7,12 +8,13 @@ use imirror_protocol::{Input, Key};
 use super::{LIMIT, MB, Outcome, Story, key};
 use crate::{Laws, World};
 
-/// As many objects as a daemon that drains offers at the same time.
+/// The number of objects that a draining daemon offers at the same time.
 const OFFERED_MAX: usize = 32;
-/// How often a node that drains looks for what has come since.
+/// The maximum number of passes in which a draining node looks for objects that still need a handover.
 const PASSES: usize = 5;
 
-/// Half of all nodes, ten at most, drain in turn and go for good, while clients ask for what they have and for new things.
+/// Drains and removes half of the nodes (at most ten), one at a time, while clients request both cached and new
+/// objects.
 pub fn drain(nodes: usize, seed: u64) -> Outcome {
     let mut story = Story::started("drain", nodes, seed, Laws::default());
     let leavers = nodes.div_ceil(2).min(10);
@@ -20,20 +22,21 @@ pub fn drain(nodes: usize, seed: u64) -> Outcome {
     for (number, wanted) in keys.iter().enumerate() {
         story.world.publish(*wanted, MB);
         story.world.put(number % leavers, *wanted);
-        // Of every fourth the only other copy is with one who leaves too.
+        // Every fourth object has its only other copy on a node that also leaves.
         if number % 4 == 0 {
             story.world.put((number + 1) % leavers, *wanted);
         }
     }
     story.world.run(Duration::from_secs(3));
     for node in 0..leavers {
-        // Clients that are with it when it begins to drain.
+        // These clients are still using the node when the drain starts.
         (0..3).for_each(|_| {
             let wanted = story.any_of(&keys);
             story.world.request(node, wanted);
         });
         story.world.feed(node, Input::Drain(true));
-        // While it is on its way to the others each of two homes may grant the same key.
+        // Let the drain announcement arrive. While it is in flight, two coordinators can grant a lease for the same
+        // key.
         story.world.run(Duration::from_millis(1));
         story.hand_over(node, &keys);
         story.expect("end of the leaver's own downloads", LIMIT, |world| world.data.is_quiet_at(node));
@@ -59,7 +62,7 @@ pub fn drain(nodes: usize, seed: u64) -> Outcome {
     story.end()
 }
 
-/// A node with popular objects, and others that only it has, is lost for good while it serves.
+/// Permanently crashes a busy node that has popular objects and the only copies of other objects.
 pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
     const LOST: usize = 0;
     let mut story = Story::started("loss and repair", nodes, seed, Laws::default());
@@ -72,7 +75,8 @@ pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
     story.world.run(Duration::from_secs(3));
     for round in 0..25 {
         popular.iter().for_each(|wanted| story.client_asks(*wanted));
-        // Not all at once: what is asked for in one second would not decay.
+        // Spread the requests over time, because a burst within one second would not exercise the decay of the
+        // counters.
         story.world.run(Duration::from_millis(if round % 5 == 4 { 4000 } else { 500 }));
     }
     let copies = |world: &World, wanted: &Key| world.data.holders_among(*wanted, &world.running()).len();
@@ -82,7 +86,7 @@ pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
     story.client_asks(sole[0]);
     story.world.run(Duration::from_millis(3));
     story.world.crash(LOST);
-    // Some find out themselves that it is gone, some hear of it before they ask.
+    // Some nodes discover the crash through a failed request, and others learn of it before they send one.
     let (soon, late) = sole.split_at(sole.len() / 2);
     (0..3).for_each(|_| soon.iter().chain(popular).for_each(|wanted| story.client_asks(*wanted)));
     let took = story.expect("repair", LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
@@ -104,7 +108,7 @@ pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
 }
 
 impl Story {
-    /// Offers to others what a node has, until others have it all; clients go on asking.
+    /// Offers a node's objects until other nodes have all of them, while clients keep sending requests.
     fn hand_over(&mut self, node: usize, keys: &[Key]) {
         for pass in 0..PASSES {
             let left: Vec<Key> = self.world.data.stored_at(node).filter(|key| !self.is_elsewhere(node, *key)).collect();
@@ -123,17 +127,17 @@ impl Story {
                 (0..3).for_each(|_| self.client_asks(new));
                 self.expect("answers to offers", LIMIT, |world| world.data.handovers.len() >= answered);
             }
-            // By then everybody knows of the new copies.
+            // One second is enough for all nodes to learn of the new copies.
             self.world.run(Duration::from_secs(1));
         }
     }
 
-    /// Whether this node believes that another that stays has the object.
+    /// Returns whether `node` knows of a copy of `key` on a node that is not draining.
     fn is_elsewhere(&self, node: usize, key: Key) -> bool {
         self.world.nodes[node].cluster.as_ref().is_some_and(|cluster| cluster.copies_elsewhere(key) > 0)
     }
 
-    /// A client asks one of the nodes that some node names to it.
+    /// Sends a client request to the first node in the list that a random node provides.
     fn client_asks(&mut self, wanted: Key) {
         let seed = self.rng.next();
         let Some(first) = self.any_running() else { return };
