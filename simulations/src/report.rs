@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn charts_hold_every_point_and_are_well_formed_enough() {
+    fn chart_contains_every_point_and_escapes_text() {
         let series = [Series { name: "a < b".into(), points: vec![(0.0, 0.0), (1.0, 2.0)] }];
         let svg = chart("t & u", "s", "n", &series);
         assert!(svg.contains("60.0,340.0 660.0,60.0"), "{svg}");
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_is_drawn_by_size() {
+    fn series_by_size_averages_over_seeds() {
         let outcome = |nodes, figure: &str, value| Outcome {
             scenario: "s".into(),
             nodes,

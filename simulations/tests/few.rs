@@ -37,7 +37,7 @@ fn assert_safe(world: &World) {
 }
 
 #[test]
-fn two_nodes_join_and_learn_what_each_has() {
+fn joining_nodes_learn_each_others_inventory() {
     let mut world = World::new(Laws::default(), 2, 1);
     world.start(0);
     (0..3000u64).for_each(|number| {
@@ -57,7 +57,7 @@ fn two_nodes_join_and_learn_what_each_has() {
 }
 
 #[test]
-fn one_fetches_and_the_others_follow() {
+fn concurrent_requests_cause_one_upstream_download() {
     let mut world = site(3, 2);
     world.publish(KEY, 20 * MB);
     (0..3).for_each(|node| world.request(node, KEY));
@@ -69,7 +69,7 @@ fn one_fetches_and_the_others_follow() {
 }
 
 #[test]
-fn when_the_fetcher_dies_another_goes_on() {
+fn follower_resumes_the_download_when_the_fetcher_crashes() {
     for home in 0..3 {
         let mut world = site(3, 3);
         let key = key_at_home(&world, home).unwrap();
@@ -89,7 +89,7 @@ fn when_the_fetcher_dies_another_goes_on() {
 }
 
 #[test]
-fn when_the_home_dies_nobody_waits() {
+fn download_proceeds_when_the_coordinator_has_crashed() {
     let mut world = site(3, 4);
     let key = key_at_home(&world, 0).unwrap();
     world.publish(key, MB);
@@ -103,7 +103,7 @@ fn when_the_home_dies_nobody_waits() {
 }
 
 #[test]
-fn upstream_is_asked_once_whether_a_thing_is_fresh() {
+fn concurrent_freshness_queries_cause_one_revalidation() {
     let mut world = site(3, 5);
     (0..3).for_each(|node| world.confirm(node, KEY, seconds(10)));
     world.run(seconds(1));
@@ -118,7 +118,7 @@ fn upstream_is_asked_once_whether_a_thing_is_fresh() {
 }
 
 #[test]
-fn what_is_popular_is_copied_and_a_lost_copy_made_again() {
+fn popular_object_is_replicated_and_a_lost_copy_replaced() {
     let mut world = site(4, 6);
     world.publish(KEY, MB);
     world.put(0, KEY);
@@ -167,7 +167,7 @@ fn a_node_that_drains_hands_over_its_sole_copies() {
 }
 
 #[test]
-fn the_two_halves_of_a_split_site_work_and_become_one_again() {
+fn partitioned_site_keeps_serving_and_merges_again() {
     let mut world = site(3, 8);
     world.publish(KEY, MB);
     world.set_island(2, 1);
@@ -183,7 +183,7 @@ fn the_two_halves_of_a_split_site_work_and_become_one_again() {
 }
 
 #[test]
-fn a_node_of_another_version_is_refused_and_no_trouble() {
+fn node_with_incompatible_version_is_refused_until_upgraded() {
     let mut world = World::new(Laws::default(), 3, 9);
     world.configure(2, |config| config.speaks = 5..=6);
     (0..3).for_each(|node| world.start(node));
@@ -202,7 +202,7 @@ fn a_node_of_another_version_is_refused_and_no_trouble() {
 }
 
 #[test]
-fn an_offender_is_put_aside_and_nobody_else_notices() {
+fn misbehaving_peer_is_banned_without_disrupting_the_site() {
     let mut world = site(3, 10);
     world.nodes[2].liar = true;
     for _ in 0..10 {
@@ -222,7 +222,7 @@ fn an_offender_is_put_aside_and_nobody_else_notices() {
 }
 
 #[test]
-fn a_flood_is_answered_in_part_only() {
+fn request_flood_is_rate_limited() {
     let mut world = site(2, 11);
     world.nodes[1].liar = true;
     // Repeatedly send batches of 50 requests for the whole inventory.
@@ -237,7 +237,7 @@ fn a_flood_is_answered_in_part_only() {
 }
 
 #[test]
-fn two_nodes_with_one_key_are_told_so() {
+fn duplicate_identity_is_detected_through_a_third_node() {
     let mut world = World::new(Laws::default(), 3, 12);
     world.clone_identity(1, 2);
     (0..3).for_each(|node| world.start(node));
@@ -248,7 +248,7 @@ fn two_nodes_with_one_key_are_told_so() {
 }
 
 #[test]
-fn two_nodes_with_one_key_notice_it_without_a_third() {
+fn duplicate_identity_is_detected_without_a_third_node() {
     for (seed, by_seed) in [(21, true), (22, false)] {
         let mut world = World::new(Laws::default(), 2, seed);
         world.clone_identity(0, 1);
@@ -272,7 +272,7 @@ fn two_nodes_with_one_key_notice_it_without_a_third() {
 }
 
 #[test]
-fn a_node_that_meets_itself_is_no_double() {
+fn node_that_dials_itself_reports_no_duplicate() {
     let mut world = World::new(Laws::default(), 1, 23);
     let own = imirror_simulations::world::address(0);
     // The node does not know that the seed address is its own.
@@ -290,7 +290,7 @@ fn a_node_that_meets_itself_is_no_double() {
 }
 
 #[test]
-fn a_node_whose_wall_clock_went_back_is_a_member_all_the_same() {
+fn node_rejoins_after_its_wall_clock_went_back() {
     let mut world = site(3, 13);
     world.publish(KEY, MB);
     world.put(1, KEY);
@@ -305,7 +305,7 @@ fn a_node_whose_wall_clock_went_back_is_a_member_all_the_same() {
 }
 
 #[test]
-fn clocks_a_day_off_are_no_trouble() {
+fn clock_errors_of_a_day_do_not_disrupt_the_site() {
     const DAY: i64 = 86_400_000;
     let mut world = site(3, 24);
     world.publish(KEY, MB);
@@ -333,7 +333,7 @@ fn clocks_a_day_off_are_no_trouble() {
 }
 
 #[test]
-fn a_short_sleep_is_no_death_and_a_long_one_is_forgiven() {
+fn node_survives_a_short_freeze_and_rejoins_after_a_long_one() {
     let mut world = site(3, 14);
     world.freeze(1, 900_000);
     world.run(seconds(4));
@@ -348,7 +348,7 @@ fn a_short_sleep_is_no_death_and_a_long_one_is_forgiven() {
 }
 
 #[test]
-fn who_slept_hears_what_happened_before_it_goes_upstream() {
+fn resumed_node_catches_up_before_downloading_from_upstream() {
     for seed in 0..10 {
         let mut world = site(3, seed);
         world.publish(KEY, MB);
@@ -365,7 +365,7 @@ fn who_slept_hears_what_happened_before_it_goes_upstream() {
 }
 
 #[test]
-fn a_node_that_moves_is_found_again() {
+fn changed_address_reaches_the_other_nodes() {
     let mut world = site(3, 15);
     world.feed(1, Input::Addresses(vec!["10.9.9.9:3142".parse().unwrap()]));
     world.run(seconds(2));
@@ -376,7 +376,7 @@ fn a_node_that_moves_is_found_again() {
 }
 
 #[test]
-fn seeds_are_enough() {
+fn nodes_join_through_a_seed_without_mdns() {
     let mut world = World::new(Laws::default(), 3, 16);
     (1..3).for_each(|node| {
         world.configure(node, |config| config.seeds = vec![imirror_simulations::world::address(0)]);
@@ -390,7 +390,7 @@ fn seeds_are_enough() {
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn same_seed_reproduces_the_same_run() {
     let trace = |seed| {
         let mut world = site(3, seed);
         world.publish(KEY, MB);
@@ -403,7 +403,7 @@ fn one_seed_is_one_run() {
 }
 
 #[test]
-fn an_upstream_that_has_had_enough_is_left_alone_by_all_for_that_time() {
+fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
     let mut world = World::new(Laws::default(), 4, 25);
     (0..3).for_each(|node| world.start(node));
     world.announce_all();
@@ -443,7 +443,7 @@ fn names_are_counted_for_the_whole_site() {
 }
 
 #[test]
-fn what_is_purged_is_forgotten_by_all_and_by_who_was_away() {
+fn purge_reaches_all_nodes_including_those_that_were_down() {
     for seed in 0..20 {
         let mut world = site(4, 100 + seed);
         world.publish(KEY, MB);

@@ -34,12 +34,12 @@ fn at_most(outcome: &Outcome, figure: &str, bound: f64) {
 }
 
 #[test]
-fn churn_first_half() {
+fn site_recovers_from_churn_with_seeds_0_to_59() {
     all_well(churn, 0..60);
 }
 
 #[test]
-fn churn_second_half() {
+fn site_recovers_from_churn_with_seeds_60_to_119() {
     all_well(churn, 60..120);
 }
 
@@ -66,7 +66,7 @@ fn liars() {
 }
 
 #[test]
-fn slow_disks() {
+fn slow_disk_delays_clients_only_briefly() {
     for outcome in all_well(slow_disk, 0..50) {
         // The limit covers the wait for the disk or the switch to another peer, plus the transfer.
         at_most(&outcome, "slowest client s", 0.5);
@@ -100,7 +100,7 @@ fn releases() {
 }
 
 #[test]
-fn ten_nodes_know_each_other_soon_and_gossip_little() {
+fn ten_nodes_converge_quickly_with_little_gossip() {
     let outcomes: Vec<Outcome> = (0..8).map(|seed| cold_start(10, seed)).collect();
     check(&outcomes);
     for outcome in outcomes {
@@ -114,7 +114,7 @@ fn ten_nodes_know_each_other_soon_and_gossip_little() {
 }
 
 #[test]
-fn a_hundred_nodes_know_each_other_soon() {
+fn hundred_nodes_converge_quickly() {
     let outcomes = [cold_start(100, 1), cold_start_by_one_address(100, 2)];
     check(&outcomes);
     outcomes.iter().for_each(|outcome| at_most(outcome, "membership s", 15.0));
@@ -123,7 +123,7 @@ fn a_hundred_nodes_know_each_other_soon() {
 }
 
 #[test]
-fn a_run_can_be_repeated() {
+fn same_seed_reproduces_the_same_outcome() {
     let run = || {
         let outcome = churn(5, 77);
         (outcome.figures, outcome.wrongs)
