@@ -1,4 +1,4 @@
-//! How old an answer is and how long it is fresh (RFC 9111 4.2).
+//! Calculates the age and freshness lifetime of a response (RFC 9111 4.2).
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use super::cache_control::{DELTA_SECONDS_MAX, Directives, delta_seconds};
 use super::version;
 use crate::os::clock::Timestamp;
 
-/// Longest lifetime that is guessed.
+/// The upper limit for a heuristic freshness lifetime.
 const GUESS_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// When a request was sent and when the head of its answer came.
+/// The times at which a request was sent and its response headers arrived.
 #[derive(Debug, Clone, Copy)]
 pub struct Exchange {
     pub asked_at: Timestamp,
     pub answered_at: Timestamp,
 }
 
-/// The age that an answer has when it comes, in whole seconds as all ages are (4.2.3: corrected_initial_age). A part of a second
-/// is none: else what is fresh for one second never would be, since every answer takes a moment.
+/// Returns the age of a response on arrival (`corrected_initial_age` in RFC 9111 4.2.3). The age is rounded down to
+/// whole seconds, because otherwise a response with a one-second lifetime would never be fresh.
 ///
-/// A date in the future is a clock that goes wrong, ours or theirs: it makes nothing younger than zero.
+/// A `Date` in the future indicates clock skew and counts as an age of zero.
 pub(super) fn initial_age(fields: &HeaderMap, exchange: Exchange) -> Duration {
     let apparent = date(fields, DATE).map_or(Duration::ZERO, |date| exchange.answered_at.since(date));
     let on_the_way = exchange.answered_at.since(exchange.asked_at);
@@ -30,21 +30,23 @@ pub(super) fn initial_age(fields: &HeaderMap, exchange: Exchange) -> Duration {
     Duration::from_secs(apparent.max(corrected).as_secs().min(DELTA_SECONDS_MAX))
 }
 
-/// The age of a stored answer (4.2.3). Its fields are those that `kept_fields` made, so that `Age` says how old it was when it
-/// came; `confirmed_at` is when it came, or was last confirmed.
+/// Returns the current age of a cached response (RFC 9111 4.2.3). `fields` must come from `kept_fields`, so that `Age`
+/// holds the age on arrival. `confirmed_at` is when the response arrived or was last revalidated.
 pub fn current_age(fields: &HeaderMap, confirmed_at: Timestamp, now: Timestamp) -> Duration {
     let age = age_field(fields).saturating_add(now.since(confirmed_at));
     age.min(Duration::from_secs(DELTA_SECONDS_MAX))
 }
 
-/// How long an answer is fresh for a shared cache (4.2.1): what it says, else a guess where guessing is permitted.
+/// Returns the freshness lifetime for a shared cache (RFC 9111 4.2.1): the explicit lifetime if there is one, and
+/// otherwise a heuristic one where that is permitted.
 pub fn lifetime(status: StatusCode, fields: &HeaderMap) -> Duration {
     let control = Directives::of_answer(fields);
     explicit_lifetime(&control, fields).unwrap_or_else(|| guessed_lifetime(status, &control, fields))
 }
 
-/// `s-maxage`, else `max-age`, else `Expires`. An `Expires` that is no date, as `0` and `-1`, lies in the past (5.3). What a CDN may keep for
-/// less is kept for less here, too; where nothing else is said it is better than a guess.
+/// Returns the lifetime from `s-maxage`, `max-age` or `Expires`, in that order. An invalid `Expires`, such as `0` or
+/// `-1`, means already expired (RFC 9111 5.3). The `max-age` in `CDN-Cache-Control` is used if it is shorter, or if it
+/// is the only lifetime given, because it is better than a heuristic.
 pub(super) fn explicit_lifetime(control: &Directives, fields: &HeaderMap) -> Option<Duration> {
     let said = control.seconds("s-maxage").or_else(|| control.seconds("max-age")).or_else(|| {
         fields.contains_key(EXPIRES).then(|| match (date(fields, EXPIRES), date(fields, DATE)) {
@@ -55,7 +57,8 @@ pub(super) fn explicit_lifetime(control: &Directives, fields: &HeaderMap) -> Opt
     said.into_iter().chain(Directives::for_cdns(fields).seconds("max-age")).min()
 }
 
-/// A tenth of the time for which the content had not changed, at most a day (4.2.2).
+/// Returns the heuristic lifetime: a tenth of the time between `Last-Modified` and `Date`, up to one day (RFC 9111
+/// 4.2.2).
 fn guessed_lifetime(status: StatusCode, control: &Directives, fields: &HeaderMap) -> Duration {
     if !is_heuristically_cacheable(status) && !control.has("public") {
         return Duration::ZERO;
@@ -66,12 +69,14 @@ fn guessed_lifetime(status: StatusCode, control: &Directives, fields: &HeaderMap
     }
 }
 
-/// RFC 9110 15.1, without 206: parts are never stored as a whole.
+/// Returns whether `status` is cacheable by default (RFC 9110 15.1). 206 is excluded, because partial content is never
+/// cached as a full response.
 pub(super) fn is_heuristically_cacheable(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 405 | 410 | 414 | 501)
 }
 
-/// Of several values the first; what is no number is ignored (5.1), what is too large is very old (1.2.2).
+/// Parses the first value of the `Age` header. An invalid value counts as zero (RFC 9111 5.1), and an excessive one is
+/// capped (RFC 9111 1.2.2).
 pub(super) fn age_field(fields: &HeaderMap) -> Duration {
     let first = fields.get(AGE).and_then(|v| v.to_str().ok()).and_then(|v| v.split(',').next());
     first.and_then(|text| delta_seconds(text.trim())).unwrap_or_default()
@@ -111,32 +116,32 @@ mod tests {
     fn initial_ages_rfc9111_4_2_3() {
         for (pairs, way_ms, late_s, age) in [
             (&[("date", NOON)][..], 0, 0, 0),
-            // apparent_age: the date lies back
+            // A `Date` in the past gives the response an `apparent_age`.
             (&[("date", NOON)], 0, 10, 10),
-            // age_value and response_delay
+            // The response delay is added to the `Age` header.
             (&[("date", NOON), ("age", "7")], 0, 0, 7),
             (&[("date", NOON), ("age", "7")], 2000, 0, 9),
             (&[("date", NOON), ("age", "7")], 999, 0, 7),
             (&[("date", NOON), ("age", "7")], 1999, 0, 8),
             (&[("date", NOON), ("age", "7")], 0, 10, 10),
             (&[("date", NOON), ("age", "70")], 0, 10, 70),
-            // no date, a broken date, a broken age
+            // A missing or invalid `Date` or `Age` is ignored.
             (&[("age", "7")], 0, 0, 7),
             (&[("date", "today"), ("age", "7")], 0, 10, 7),
             (&[("date", NOON), ("age", "-7")], 0, 0, 0),
             (&[("date", NOON), ("age", "7.5")], 0, 0, 0),
             (&[("date", NOON), ("age", "")], 0, 0, 0),
-            // 5.1: of a list the first
+            // Only the first of several `Age` values counts (RFC 9111 5.1).
             (&[("date", NOON), ("age", "7, 100")], 0, 0, 7),
             (&[("date", NOON), ("age", "7"), ("age", "100")], 0, 0, 7),
-            // 1.2.2
+            // An excessive age is capped (RFC 9111 1.2.2).
             (&[("date", NOON), ("age", "99999999999999999999")], 5000, 0, 1 << 31),
         ] {
             let answered_at = NOON_AT + seconds(late_s);
             let exchange = Exchange { asked_at: Timestamp(answered_at.0 - way_ms), answered_at };
             assert_eq!(initial_age(&fields(pairs), exchange), seconds(age), "{pairs:?} {way_ms} {late_s}");
         }
-        // A date in the future.
+        // A `Date` in the future gives an age of zero.
         let early = Timestamp(NOON_AT.0 - 3_600_000);
         let exchange = Exchange { asked_at: early, answered_at: early };
         assert_eq!(initial_age(&fields(&[("date", NOON)]), exchange), seconds(0));
@@ -149,7 +154,7 @@ mod tests {
         assert_eq!(age("5", 60), 65);
         assert_eq!(age("2147483648", 60), 1 << 31);
         assert_eq!(age("0", u64::MAX), 1 << 31);
-        // A clock that went back makes nothing younger than it came.
+        // If the clock is set back, the age does not drop below the age on arrival.
         assert_eq!(current_age(&fields(&[("age", "5")]), NOON_AT, Timestamp(0)), seconds(5));
     }
 
@@ -169,7 +174,7 @@ mod tests {
             (ok, &[("expires", ONE), ("expires", ELEVEN), ("date", NOON)], 0),
             (ok, &[("cache-control", "max-age=soon"), ("last-modified", ELEVEN), ("date", NOON)], 0),
             (ok, &[("cache-control", "max-age=99999999999")], 1 << 31),
-            // 4.2.2
+            // These cases cover heuristic lifetimes (RFC 9111 4.2.2).
             (ok, &[("last-modified", ELEVEN), ("date", NOON)], 360),
             (ok, &[("last-modified", TEN_YEARS_AGO), ("date", NOON)], 86400),
             (ok, &[("last-modified", ONE), ("date", NOON)], 0),

@@ -1,4 +1,4 @@
-//! Builds the request for upstream on behalf of all clients that will share the answer.
+//! Builds the upstream request for a response that several clients will share.
 
 use http::header::{
     AUTHORIZATION, CONTENT_LENGTH, COOKIE, DNT, EXPECT, HOST, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH,
@@ -6,12 +6,15 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue};
 
-/// Conditions on what a client has itself.
+/// The conditional request headers, which refer to the client's own copy.
 const CONDITIONS: [HeaderName; 5] = [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE];
 
-/// The fields of a request whose answer others will get, too, without those that are about one client's copy or connection. `Vary` tells by
-/// which of them the answer differs. `None` when there is one that is known to change answers behind the back of `Vary`, or that is a
-/// credential of a kind that caches do not know. Fields of one connection have been removed before.
+/// Returns the request headers to send upstream when other clients will share the response. Headers specific to one
+/// client's copy or connection are dropped, and `Vary` in the response accounts for the rest. Hop-by-hop headers must
+/// already have been removed.
+///
+/// Returns `None` if the request cannot be shared, because it has a header that is known to change responses without
+/// appearing in `Vary`, or a non-standard credential header.
 pub fn shared_fields(fields: &HeaderMap) -> Option<HeaderMap> {
     let mut shared = HeaderMap::new();
     for (name, value) in fields.iter().filter(|(name, _)| !is_left_out(name)) {
@@ -23,25 +26,26 @@ pub fn shared_fields(fields: &HeaderMap) -> Option<HeaderMap> {
     Some(shared)
 }
 
-/// Does a field of this name carry credentials? Package registries have fields of their own for them: `Private-Token`, `Job-Token`,
-/// `X-JFrog-Art-Api`.
+/// Returns whether the header carries credentials. This includes the custom headers of package registries, such as
+/// `Private-Token`, `Job-Token` and `X-JFrog-Art-Api`.
 pub fn tells_who_asks(name: &HeaderName) -> bool {
     let ends = ["-token", "-api-key", "-apikey", "-art-api"];
     is_known_credential(name) || ends.iter().any(|end| name.as_str().ends_with(end))
 }
 
-/// These are sent: whether an answer to them may be shared is for `storable` to say.
+/// Returns whether this is a standard credential header. These are forwarded, and `storable` decides whether the
+/// response can be shared.
 fn is_known_credential(name: &HeaderName) -> bool {
     name == AUTHORIZATION || name == COOKIE
 }
 
-/// Fields by which servers and frameworks change links, redirects, the method or the page without saying so in `Vary`. Who sends one could
-/// poison the answer of all others.
+/// Returns whether servers are known to change links, redirects, the method or the content based on this header without
+/// listing it in `Vary`. A client could use such a header to poison the cache.
 fn is_treacherous(name: &HeaderName) -> bool {
     const NAMES: [&str; 16] = [
         "forwarded",
         "front-end-https",
-        // Answers that name who may read them often leave `Vary` out.
+        // Responses with CORS headers often omit `Vary: Origin`.
         "origin",
         "x-forwarded",
         "x-forwarded-host",
@@ -60,7 +64,8 @@ fn is_treacherous(name: &HeaderName) -> bool {
     NAMES.contains(&name.as_str()) || name.as_str().ends_with("-override")
 }
 
-/// Fields that a server has to do without anyhow, as many clients do not send them.
+/// Returns whether the header is dropped from shared requests. Servers cannot rely on these, because many clients omit
+/// them.
 fn is_left_out(name: &HeaderName) -> bool {
     let plain = [HOST, EXPECT, RANGE, REFERER, DNT, UPGRADE_INSECURE_REQUESTS, CONTENT_LENGTH].contains(name);
     plain
@@ -69,8 +74,8 @@ fn is_left_out(name: &HeaderName) -> bool {
         || matches!(name.as_str(), "priority" | "x-forwarded-for" | "keep-alive")
 }
 
-/// Does the client ask for a part, or only for what it has not? Where nothing is stored such a request is no reason to fetch
-/// the whole, but for a range that is the whole.
+/// Returns whether the request is conditional or for a range other than `bytes=0-`. On a cache miss, such a request
+/// does not justify downloading the whole file.
 pub fn wants_less(fields: &HeaderMap) -> bool {
     let part = fields.get(RANGE).is_some_and(|range| range != HeaderValue::from_static("bytes=0-"));
     part || CONDITIONS.iter().any(|name| fields.contains_key(name))

@@ -1,31 +1,33 @@
-//! `Cache-Control` as it is written (RFC 9111 5.2), of requests and of answers alike. Knows what a directive looks like,
-//! not what any of them means.
+//! Parses `Cache-Control` in requests and responses (RFC 9111 5.2). This module handles only the syntax of directives,
+//! not their meaning.
 
 use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::{CACHE_CONTROL, HeaderName};
 
-/// Seconds that stand for "more than can be counted" (RFC 9111 1.2.2).
+/// The number of seconds that represents an overflow or infinity (RFC 9111 1.2.2).
 pub const DELTA_SECONDS_MAX: u64 = 1 << 31;
 
-/// The directives of all `Cache-Control` lines of a message, in their order. Names are in lower case, arguments are unquoted.
+/// The directives from all `Cache-Control` lines of a message, in order. Names are in lower case and arguments are
+/// unquoted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Directives(Vec<(String, Option<String>)>);
 
 impl Directives {
-    /// Reads a message's directives. A member without a name counts for nothing. Any byte may stand in a quoted string
-    /// (RFC 9110 5.6.4): it must not hide the `no-store` beside it.
+    /// Parses a message's `Cache-Control` headers, skipping members without a name. Quoted strings can contain
+    /// non-ASCII bytes (RFC 9110 5.6.4), so lines are decoded lossily: rejecting a line could hide a `no-store` in it.
     pub fn of(fields: &HeaderMap) -> Self {
         Self::in_lines(fields, CACHE_CONTROL)
     }
 
-    /// Returns the directives for the caches of the origin's own network (`CDN-Cache-Control`, RFC 9213).
+    /// Parses the directives addressed to the origin's CDN (`CDN-Cache-Control`, RFC 9213).
     pub fn for_cdns(fields: &HeaderMap) -> Self {
         Self::in_lines(fields, HeaderName::from_static("cdn-cache-control"))
     }
 
-    /// As of [`Self::of`], for an answer: with what not even its origin's own network may do. What only that may do is not for others.
+    /// Works like [`Self::of`] for a response, and adds `no-cache`, `no-store` and `private` from `CDN-Cache-Control`.
+    /// Restrictions on the origin's CDN also apply to this cache, but permissions for the CDN do not.
     pub fn of_answer(fields: &HeaderMap) -> Self {
         let mut all = Self::of(fields);
         let forbidding = |name: &str| matches!(name, "no-cache" | "no-store" | "private");
@@ -42,37 +44,38 @@ impl Directives {
         self.0.iter().any(|(n, _)| n == name)
     }
 
-    /// Does the directive stand without an argument, so that it is about the whole message?
+    /// Returns whether the directive is present without an argument, in which case it applies to the whole message.
     pub fn has_bare(&self, name: &str) -> bool {
         self.0.iter().any(|(n, argument)| n == name && argument.as_deref().unwrap_or_default().is_empty())
     }
 
-    /// The seconds of a directive; of several the first (RFC 9111 4.2.1). What is no number is zero, that is, stale.
+    /// Returns the duration given by the first directive called `name` (RFC 9111 4.2.1). An invalid number counts as
+    /// zero, which makes a response stale.
     pub fn seconds(&self, name: &str) -> Option<Duration> {
         let (_, argument) = self.0.iter().find(|(n, _)| n == name)?;
         Some(argument.as_deref().and_then(delta_seconds).unwrap_or_default())
     }
 
-    /// The fields that a directive with an argument is about (`private="set-cookie, x-user"`).
+    /// Returns the header names listed in a directive's argument, as in `private="set-cookie, x-user"`.
     pub fn field_names(&self, name: &str) -> impl Iterator<Item = HeaderName> {
         let arguments = self.0.iter().filter(move |(n, _)| n == name).filter_map(|(_, argument)| argument.as_deref());
         arguments.flat_map(|names| names.split(',')).filter_map(|name| HeaderName::try_from(name.trim()).ok())
     }
 }
 
-/// A number of seconds, at most `DELTA_SECONDS_MAX`; `None` for anything but digits.
+/// Parses a number of seconds, capped at `DELTA_SECONDS_MAX`. Returns `None` unless `text` consists only of digits.
 pub fn delta_seconds(text: &str) -> Option<Duration> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     digits.then(|| Duration::from_secs(text.parse().unwrap_or(DELTA_SECONDS_MAX).min(DELTA_SECONDS_MAX)))
 }
 
-/// The members of a list. A comma within a quoted string separates nothing (RFC 9110 5.6.1, 5.6.4). Where a quote never ends
-/// every comma separates, lest it hide a `no-store`.
+/// Splits a comma-separated header value, ignoring commas in quoted strings (RFC 9110 5.6.1, 5.6.4). If a quote is
+/// never closed, every comma is a separator, so that the quote cannot hide a `no-store`.
 pub fn members(list: &str) -> impl Iterator<Item = &str> {
     split(list, Quotes { escapes: true, ..Quotes::default() })
 }
 
-/// The members of a list of entity tags, in which a backslash is a character like any other (RFC 9110 8.8.3).
+/// Splits a list of entity tags. A backslash is an ordinary character in an entity tag (RFC 9110 8.8.3).
 pub fn tags(list: &str) -> impl Iterator<Item = &str> {
     split(list, Quotes::default())
 }
@@ -91,17 +94,17 @@ fn split(list: &str, quotes: Quotes) -> impl Iterator<Item = &str> {
     members.map(|member| member.trim_matches([' ', '\t'])).filter(|member| !member.is_empty())
 }
 
-/// Tracks the beginnings and ends of quoted texts.
+/// Tracks whether a parser is inside a quoted string.
 #[derive(Clone, Copy, Default)]
 struct Quotes {
-    /// Does a backslash take away the meaning of the next character?
+    /// Whether a backslash escapes the next character.
     escapes: bool,
     open: bool,
     escaped: bool,
 }
 
 impl Quotes {
-    /// Takes the next character; says whether it stands within a quoted text.
+    /// Processes the next character and returns whether it is inside a quoted string.
     fn within(&mut self, c: char) -> bool {
         let within = self.open;
         match c {
@@ -123,7 +126,7 @@ fn directive(member: &str) -> Option<(String, Option<String>)> {
     (!name.is_empty()).then_some((name, argument))
 }
 
-/// The content of a quoted string; any other text is itself.
+/// Removes the quotes and escapes from a quoted string. Other text is returned unchanged.
 fn unquoted(text: &str) -> String {
     let Some(inside) = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) else {
         return text.to_owned();
@@ -159,7 +162,7 @@ mod tests {
         assert!(of(&["no-cache=\"\""]).has_bare("no-cache"));
         assert!(!of(&["no-cache=\"a\""]).has_bare("no-cache"));
         assert!(!of(&["no-storeX, =no-store"]).has("no-store"));
-        // Words in quotes are no directives.
+        // Text inside quotes is not parsed as a directive.
         assert!(!of(&["x=\"a, no-store\""]).has("no-store"));
         assert!(!of(&["x=\"a\\\", no-store\""]).has("no-store"));
         assert!(of(&["x=\"a\", no-store"]).has("no-store"));

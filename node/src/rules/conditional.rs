@@ -1,5 +1,6 @@
-//! A client's conditions (RFC 9110 13) held against a stored answer: is it sent whole, not at all, or refused, and does the
-//! client's range count? Knows no class and no freshness: that what is stored may be used has been decided before.
+//! Evaluates a client's conditional headers against a cached response (RFC 9110 13), to decide between a full response,
+//! 304 and 412, and whether a `Range` applies. The caller must already have decided that the cached response can be
+//! used.
 
 use http::header::{
     ETAG, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, LAST_MODIFIED,
@@ -9,25 +10,26 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use super::cache_control;
 use super::version::{date, sole, strongly_equal, weakly_equal};
 
-/// The verdict of a request's conditions.
+/// The result of evaluating a request's preconditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// Answer as if there were no conditions; a range has its own (`range_counts`).
+    /// Respond as if the request were unconditional. `range_counts` evaluates `If-Range` separately.
     Full,
-    /// 304: the client has it already.
+    /// Respond with 304, because the client already has this version.
     NotModified,
-    /// 412: the client wants a version that this is not.
+    /// Respond with 412, because the client requires a different version.
     PreconditionFailed,
 }
 
-/// Evaluates in the order of RFC 9110 13.2.2. Conditions count only where the answer without them is a success (13.2.1).
+/// Evaluates preconditions in the order of RFC 9110 13.2.2. They apply only if the cached status is 2xx (RFC 9110
+/// 13.2.1).
 ///
-/// A cache may ignore `If-Match` and `If-Unmodified-Since` (RFC 9111 4.3.2). Here they are honoured on what is current: a
-/// downloader that continues with `If-Match` and a range would otherwise join two versions.
+/// A cache is allowed to ignore `If-Match` and `If-Unmodified-Since` (RFC 9111 4.3.2). This one honours them, because a
+/// client that resumes a download with `If-Match` and a range could otherwise combine two versions.
 ///
-/// `If-Modified-Since` counts only with the very date that is stored. Some clients (apk, `curl -z`) send the time at which they fetched
-/// their copy. That may have been an older version, given out while upstream was down or slow, though the newer one is dated earlier:
-/// by an ordering of dates they would never get it.
+/// `If-Modified-Since` must equal the cached date exactly. Some clients (apk, `curl -z`) send the time of their last
+/// download instead. If that download was a stale version, served while upstream was down or slow, the newer version
+/// can have an earlier date than the download, and those clients would never receive it.
 pub fn evaluate(method: &Method, request: &HeaderMap, stored_status: StatusCode, stored: &HeaderMap) -> Condition {
     if !stored_status.is_success() {
         return Condition::Full;
@@ -55,8 +57,9 @@ pub fn evaluate(method: &Method, request: &HeaderMap, stored_status: StatusCode,
     }
 }
 
-/// Does `If-Range` let a range count (RFC 9110 13.1.5)? Without the field it always does. A tag must match strongly, a
-/// date exactly: apt continues a download with the date that it was told, so a stored `Last-Modified` must never be rewritten.
+/// Returns whether `If-Range` is absent or allows the range to be served (RFC 9110 13.1.5). An entity tag must match
+/// strongly and a date must match exactly. apt resumes downloads with the date that it received, so a cached
+/// `Last-Modified` must never be rewritten.
 pub fn range_counts(request: &HeaderMap, stored: &HeaderMap) -> bool {
     let mut conditions = request.get_all(IF_RANGE).iter();
     let Some(condition) = conditions.next() else {
@@ -75,7 +78,7 @@ pub fn range_counts(request: &HeaderMap, stored: &HeaderMap) -> bool {
     }
 }
 
-/// Does any tag of a list fit the stored one, or is the list `*`, which fits whatever is stored?
+/// Returns whether any entity tag in the request header `name` matches the cached one. `*` matches any cached response.
 fn any_tag(request: &HeaderMap, name: HeaderName, stored: &HeaderMap, equal: fn(&[u8], &[u8]) -> bool) -> bool {
     let ours = sole(stored, ETAG).map(HeaderValue::as_bytes);
     let mut tags = request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(cache_control::tags);

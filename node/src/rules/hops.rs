@@ -1,7 +1,8 @@
-//! The proxies that a request has passed through (`Via`, RFC 9110 7.6.3; `CDN-Loop`, RFC 8586), so that one that goes in a circle
-//! is refused by the first node that sees it again, however the circle was built.
+//! Detects forwarding loops using `Via` (RFC 9110 7.6.3) and `CDN-Loop` (RFC 8586). The first node that sees a request
+//! for the second time rejects it, whichever proxies form the loop.
 //!
-//! A node of the same site counts like this node: it would wait for the download for which this one asks. Pure.
+//! A request from another node of the same site also counts as a loop, because each node would wait for the other's
+//! download.
 
 use std::borrow::Cow;
 
@@ -14,16 +15,16 @@ use crate::telemetry::Outcome;
 
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 
-/// More proxies than anyone has in a row.
+/// Maximum number of proxies in `Via`. No legitimate proxy chain is this long.
 const HOPS_MAX: usize = 32;
 
-/// How this node is called in the fields of requests and answers.
+/// The names that identify this node and its site in request and response headers.
 #[derive(Debug)]
 pub(crate) struct Hops {
     name: String,
-    /// The same for all nodes of the site.
+    /// The site's identifier in `CDN-Loop`, which all its nodes share.
     site: String,
-    /// `1.1 NAME (imirror)`.
+    /// This node's `Via` entry, in the form `1.1 NAME (imirror)`.
     pub(crate) via: HeaderValue,
     cdn: HeaderValue,
 }
@@ -38,14 +39,15 @@ impl Hops {
         Ok(Self { via: value(&format!("1.1 {name} (imirror)"))?, cdn: value(&site)?, name: name.to_owned(), site })
     }
 
-    /// Adds this node to a request that is passed on, or to one of its own. What is its own has a `Via` of its own: a Squid that is both
-    /// before and behind a node would refuse what has its own name in it (403). `CDN-Loop` goes along with every request.
+    /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. The node's own requests start a new `Via`,
+    /// because a Squid that is both a client and the parent of the node would reject a request with its own name (403).
+    /// `CDN-Loop` is preserved in every request.
     pub(crate) fn sign(&self, fields: &mut HeaderMap) {
         append_via(fields, &self.via);
         fields.append(CDN_LOOP, self.cdn.clone());
     }
 
-    /// Returns the fields that tell the next proxy whom a request has passed through, this node included.
+    /// Returns the request's `Via` and `CDN-Loop` headers with this node added, for sending to the next proxy.
     pub(crate) fn passed(&self, fields: &HeaderMap) -> HeaderMap {
         let mut hops = sites_of(fields);
         fields.get_all(VIA).iter().for_each(|value| {
@@ -55,13 +57,13 @@ impl Hops {
         hops
     }
 
-    /// This node's member of `Cache-Status` (RFC 9211).
+    /// Returns this node's entry for the `Cache-Status` header (RFC 9211).
     pub(crate) fn cache_status(&self, outcome: Outcome) -> HeaderValue {
         HeaderValue::try_from(format!("{}; {}", named(&self.name), outcome.cache_status()))
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
-    /// One member for each node that took part: the peer, then this node.
+    /// Returns the `Cache-Status` value for a response that came from a peer: the peer's entry followed by this node's.
     pub(crate) fn cache_status_after(&self, peer: &str, has_all: bool, outcome: Outcome, stored: bool) -> HeaderValue {
         let own = self.cache_status(outcome);
         let own = own.to_str().unwrap_or_default();
@@ -71,8 +73,8 @@ impl Hops {
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
-    /// Has the request passed through this node or its site before, or through more proxies than anyone has? `is_of_site` tells the
-    /// names of the site's other nodes.
+    /// Fails if the request has already passed through this node or its site, or through too many proxies. `is_of_site`
+    /// returns whether a name belongs to another node of the site.
     pub(crate) fn check(&self, fields: &HeaderMap, is_of_site: impl Fn(&str) -> bool) -> Result<(), Fault> {
         let round = |detail: String| Err(Fault::new(Cause::ForwardingLoop { detail: detail.into() }));
         let via = fields.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
@@ -86,7 +88,7 @@ impl Hops {
                 _ => {}
             }
         }
-        // A network that hides `Via` leaves this field alone (RFC 8586 section 2).
+        // Also check `CDN-Loop`, which proxies must preserve even if they strip `Via` (RFC 8586 section 2).
         let mut cdn = fields.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
         match cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
             true => round("it has been at a node of this site before".to_owned()),
@@ -95,12 +97,13 @@ impl Hops {
     }
 }
 
-/// A cache in `Cache-Status`: a token if its name can be one, else a string (RFC 9651, sections 3.3.3 and 3.3.4).
+/// Formats a cache name for `Cache-Status`, as a token if it starts with a letter and otherwise as a quoted string (RFC
+/// 9651, sections 3.3.3 and 3.3.4).
 fn named(cache: &str) -> Cow<'_, str> {
     if cache.starts_with(|c: char| c.is_ascii_alphabetic()) { cache.into() } else { format!("\"{cache}\"").into() }
 }
 
-/// Adds this node to `Via`.
+/// Appends `via` to the `Via` header, merging all its values into one line.
 pub(crate) fn append_via(fields: &mut HeaderMap, via: &HeaderValue) {
     let others = fields.get_all(VIA).iter().chain([via]).filter_map(|value| value.to_str().ok());
     if let Ok(all) = HeaderValue::try_from(others.collect::<Vec<_>>().join(", ")) {
@@ -108,12 +111,12 @@ pub(crate) fn append_via(fields: &mut HeaderMap, via: &HeaderValue) {
     }
 }
 
-/// The field that says whom a request has passed through and goes along even with what is asked for on behalf of many.
+/// Returns only the `CDN-Loop` headers, which are forwarded even in a request that several clients share.
 pub(crate) fn sites_of(fields: &HeaderMap) -> HeaderMap {
     fields.get_all(CDN_LOOP).iter().map(|value| (CDN_LOOP, value.clone())).collect()
 }
 
-/// The name of the node that a hop of `Via` is, if it is one.
+/// Returns the node name in a `Via` entry, or `None` if the entry is not from an imirror node.
 fn node_of(hop: &str) -> Option<&str> {
     let mut words = hop.split_whitespace().skip(1);
     let name = words.next()?;

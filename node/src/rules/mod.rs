@@ -1,12 +1,21 @@
-//! Rules of a shared HTTP cache (RFC 9110, RFC 9111) as pure functions; time is given from outside. Package managers' files are a short list of
-//! exceptions ([`packages`]), needs of single servers and distributions another ([`quirks`]). Knows no store and no connection.
+//! The rules of a shared HTTP cache (RFC 9110, RFC 9111) as pure functions. Callers pass in the time, and nothing here
+//! accesses the store or the network. [`packages`] has the exceptions for repository content, and [`quirks`] has
+//! workarounds for particular servers and distributions.
 //!
-//! Written by hand rather than with http-cache-semantics: there, policy and head are one opaque object that would have to be
-//! stored beside ours, a qualified `private="…"` forbids storing as a bare one does, and invalidation (4.4) is absent.
+//! The http-cache-semantics crate is not used, for three reasons. It combines policy and headers in an opaque object
+//! that would have to be stored in addition to the node's own record. It treats `private="…"` like a bare `private`. It
+//! does not implement invalidation (RFC 9111 4.4).
 //!
-//! The order in which a request needs them: `hops` refuses loops, `asking` builds the request that others share, `variant` finds the key, `reuse`
-//! decides whether the stored answer will do, `storing` whether a new one is stored, `conditional` what the client gets of it. `version` tells
-//! versions apart, and `resume` continues broken downloads.
+//! A request uses the modules in this order:
+//!
+//! 1. `hops` rejects forwarding loops.
+//! 2. `asking` builds the upstream request that clients share.
+//! 3. `variant` determines the cache key.
+//! 4. `reuse` decides whether the cached response can be served.
+//! 5. `storing` decides whether a new response is cached.
+//! 6. `conditional` evaluates the client's preconditions.
+//!
+//! In addition, `version` compares versions of a file and `resume` continues interrupted downloads.
 
 mod age;
 mod asking;

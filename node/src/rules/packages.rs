@@ -1,4 +1,5 @@
-//! Exceptions for the files of package managers: `decide` before anybody is asked, `storable` when upstream has answered.
+//! Caching rules for repository content. `decide` runs before upstream is contacted, and `storable` runs on upstream's
+//! response.
 
 use std::time::Duration;
 
@@ -18,14 +19,15 @@ use crate::content::Url;
 use crate::family::{self, Class, Wanted};
 use crate::os::clock::Timestamp;
 
-/// A client's demand for freshness.
+/// The parts of a client's request that affect whether a cached copy can be served.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// `no-cache`, `max-age=0` or `Pragma: no-cache`: ask upstream.
+    /// Whether the client requires revalidation, with `no-cache`, `max-age=0` or `Pragma: no-cache`.
     pub revalidate: bool,
-    /// Nothing may be fetched (a Squid that has this node as a sibling asks so).
+    /// Whether the client forbids fetching. Squid sends `only-if-cached` when this node is its sibling.
     pub only_if_cached: bool,
-    /// The client has a part of a file (`Range`), or has a version of it (conditions). An older one would be mixed with that, or replace it.
+    /// Whether the client already has part of the file (`Range`) or a version of it (conditional headers). A stale copy
+    /// could be mixed with that data or replace it.
     pub has_some: bool,
 }
 
@@ -42,21 +44,22 @@ impl Demand {
     }
 }
 
-/// The facts about a stored version.
+/// The freshness information about a cached file.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts {
-    /// Since upstream last confirmed it.
+    /// The time since the file was fetched or last revalidated.
     pub unconfirmed_for: Duration,
-    /// A digest in its name, against which it was checked, says that it can be no other.
+    /// Whether the file was verified against a digest in its name, so that it can never become stale.
     pub immutable: bool,
-    /// How long upstream said it is fresh, if it did.
+    /// The freshness lifetime that upstream specified, if any.
     pub lifetime: Option<Duration>,
 }
 
-/// How long upstream's word on the freshness of a package is believed whose digest is not known. CDNs say a year of all files.
+/// The cap on upstream's freshness lifetime for a package whose digest is unknown. CDNs often specify a year for every
+/// file.
 const BELIEVED_MAX: Duration = Duration::from_secs(3600);
 
-/// Before anybody is asked.
+/// Decides whether to serve, revalidate or fetch a repository file. `known` is `None` if the file is not cached.
 pub fn decide(class: Class, known: Option<Facts>, demand: Demand, policy: &Freshness) -> Reuse {
     let Some(known) = known else {
         return if demand.only_if_cached { Reuse::NotCached } else { Reuse::Fetch };
@@ -71,23 +74,25 @@ pub fn decide(class: Class, known: Option<Facts>, demand: Demand, policy: &Fresh
     let fresh = match window {
         Window::Immutable => true,
         Window::For(window) => known.unconfirmed_for < window && !demand.revalidate,
-        // A package whose upstream says how long it is good is believed; metadata is asked for each time.
+        // Mutable metadata is revalidated on every request. For packages, upstream's freshness lifetime is normally
+        // trusted.
         Window::Revalidate if class == Class::MutableMetadata || demand.revalidate || demand.has_some => false,
         Window::Revalidate => known.lifetime.is_some_and(|lifetime| known.unconfirmed_for < lifetime.min(BELIEVED_MAX)),
     };
     if fresh { Reuse::Serve } else { Reuse::Validate }
 }
 
-/// May an answer for what is ours be stored (RFC 9111 section 3 for a shared cache)?
+/// Checks whether a response with repository content can be stored in a shared cache (RFC 9111 section 3).
 pub fn storable(url: &Url, status: StatusCode, fields: &HeaderMap) -> Result<(), NotStored> {
     let control = Directives::of(fields);
     refuse(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
     refuse(control.has("private"), NotStored::Private)?;
     refuse(control.has("no-store"), NotStored::NoStore)?;
-    // Our requests all have the same fields: what varies by fields does not vary for us.
+    // The node always sends the same request headers for repository content, so only `Vary: *` matters.
     let mut varies_by = fields.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
     refuse(varies_by.any(|name| name.trim_ascii() == b"*"), NotStored::Varies)?;
-    // `identity` was asked for: what comes encoded all the same is for nobody else. But some servers say so of what is compressed itself.
+    // The node requested `identity`, so an encoded response must not be shared. The exception is servers that label an
+    // already compressed file, such as `Packages.gz`, with its own compression format.
     let is_itself = |coding: &HeaderValue| {
         let coding = String::from_utf8_lossy(coding.as_bytes()).to_ascii_lowercase();
         match coding.strip_prefix("x-").unwrap_or(&coding) {
@@ -102,29 +107,31 @@ pub fn storable(url: &Url, status: StatusCode, fields: &HeaderMap) -> Result<(),
     refuse(!fields.get_all(CONTENT_ENCODING).iter().all(is_itself), NotStored::Encoded)
 }
 
-/// Is it a page for people, such as a mirror's error or a captive portal's, instead of a package manager's file? Its first bytes tell: a
-/// server may call any file a page, and a portal its page anything. A package that is called a page has to look like one.
+/// Returns whether the response is a web page, such as a mirror's error page or a captive portal, instead of the
+/// requested file. The first bytes decide, because servers and portals both send wrong content types. A package
+/// labelled as HTML must also have the magic number of its file type.
 pub fn is_page(wanted: &Wanted, url: &Url, fields: &HeaderMap, first: &[u8]) -> bool {
     let is_package = wanted.class == Class::Package;
     family::is_page(first) || is_package && is_web_page(fields) && !family::can_be(url, first)
 }
 
-/// Is it called HTML, of either form?
+/// Returns whether `Content-Type` is HTML or XHTML.
 pub fn is_web_page(fields: &HeaderMap) -> bool {
     let kind = fields.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     let kind = kind.split(|b| *b == b';').next().unwrap_or_default().trim_ascii();
     kind.eq_ignore_ascii_case(b"text/html") || kind.eq_ignore_ascii_case(b"application/xhtml+xml")
 }
 
-/// Returns the head to store with a file, without what belongs to one server. Its age comes with it, and counts for its lifetime alone.
+/// Returns the headers to cache with a repository file, without those specific to one server. `Age` is kept, but only
+/// to reduce the freshness lifetime.
 pub fn stored_head(fields: &HeaderMap, came_at: Timestamp) -> Head {
     let mut kept = kept(fields);
     date(&mut kept, came_at);
     Head { status: StatusCode::OK, fields: kept }
 }
 
-/// A stored head with the fields of a 304 (RFC 9111 3.2). What describes the stored bytes stays as it is, and so does the
-/// date: it tells how old the modification was when they came.
+/// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached bytes are kept.
+/// So is `Date`, which shows how old `Last-Modified` was when the file was downloaded.
 pub fn updated(head: &Head, fields: &HeaderMap) -> Head {
     let mut updated = head.clone();
     updated.fields.remove(AGE);
@@ -139,7 +146,7 @@ fn kept(fields: &HeaderMap) -> HeaderMap {
     filtered(fields, |name| is_end_to_end(name) && *name != CONTENT_RANGE && *name != SERVER)
 }
 
-/// How long an answer says that it is fresh for a shared cache (RFC 9111 4.2.1), less the age it came with.
+/// Returns the response's explicit lifetime for a shared cache (RFC 9111 4.2.1), minus its age on arrival.
 pub fn lifetime(fields: &HeaderMap) -> Option<Duration> {
     let control = Directives::of(fields);
     let said = control.seconds("s-maxage").or_else(|| control.seconds("max-age"));

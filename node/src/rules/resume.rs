@@ -1,4 +1,4 @@
-//! How an interrupted download is resumed. Pure functions: they never join two versions of a file.
+//! Pure functions for resuming an interrupted download without ever combining two versions of a file.
 
 use std::time::Duration;
 
@@ -9,22 +9,23 @@ use super::quirks;
 use super::version::{Version, date};
 use crate::fault::{Cause, Fault};
 
-/// Bytes before the gap that are asked for again from another mirror and compared.
+/// How many already downloaded bytes are fetched again and compared when resuming from another mirror.
 pub const OVERLAP: u64 = 64 * 1024;
 
-/// How to ask for what is missing.
+/// A request for the missing part of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The first byte asked for: the gap's, or earlier when the bytes before it have to be compared.
+    /// The offset of the first requested byte. It is before the missing part if some bytes must be compared.
     pub from: u64,
     pub fields: HeaderMap,
 }
 
-/// The fields that ask for `start..end` (`end` of `None`: all the rest) of this very version.
+/// Builds the request for bytes `start..end` of `version`. If `end` is `None`, the rest of the file is requested.
 ///
-/// With a validator `If-Range` makes a server with another version send the whole of it. Without one, or at another mirror
-/// (whose validators may differ for the same bytes), what came before is asked for again and compared: `OVERLAP`
-/// bytes where a validator or digest helps, else everything.
+/// On the same server, `If-Range` with a strong validator makes the server send the whole file if it has changed.
+/// Another mirror can have different validators for the same content, so the preceding `OVERLAP` bytes are fetched
+/// again and compared. Without a strong validator, the file is compared from the beginning. No comparison is needed if
+/// the digest is known.
 pub fn question(version: Version<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
     let validator = strong_validator(version.fields);
     let from = match (&validator, same_source) {
@@ -49,17 +50,17 @@ pub fn question(version: Version<'_>, start: u64, end: Option<u64>, same_source:
     RangeRequest { from, fields }
 }
 
-/// Which part of the content the body of an answer is.
+/// The position of a response body within the whole file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {
-    /// Offset of its first byte.
+    /// The offset of the body's first byte.
     pub at: u64,
-    /// Length of the whole content, if the answer says so.
+    /// The size of the whole file, if the response gives it.
     pub total: Option<u64>,
 }
 
-/// Which part the body of the answer to `question` is; a fault when it is of no use. Where the digest is known it tells in the end whether the
-/// bytes are right.
+/// Determines which part of the file the response to `question` contains. Fails if the response is unusable or is for
+/// another version. If the digest is known, validators are not compared, because the finished download is verified.
 pub fn part(
     version: Version<'_>,
     question: &RangeRequest,
@@ -82,7 +83,7 @@ pub fn part(
             }
             (range.first, range.total)
         }
-        // It ends before: this is no part of that version.
+        // The server's file is shorter than the requested offset, so it must be a different version.
         StatusCode::RANGE_NOT_SATISFIABLE => return Err(changed()),
         other => return Err(Fault::status(host, other, fields)),
     };
@@ -91,13 +92,15 @@ pub fn part(
     if is_other_length || version.digest.is_none() && is_other() { Err(changed()) } else { Ok(Part { at, total }) }
 }
 
-/// Is an answer the rest of what an earlier download has left, `from` here on? It was asked for with `Range` and `If-Range`.
+/// Returns whether a response to a request with `Range` and `If-Range` continues an earlier partial download at offset
+/// `from`.
 pub fn continues(version: Version<'_>, from: u64, status: StatusCode, fields: &HeaderMap) -> bool {
     let question = RangeRequest { from, fields: HeaderMap::new() };
     status == StatusCode::PARTIAL_CONTENT && part(version, &question, "", status, fields, true).is_ok()
 }
 
-/// The validator that `If-Range` may carry: a strong entity tag, else the date if that is strong (RFC 9110 13.1.5).
+/// Returns a validator that is allowed in `If-Range`: a strong entity tag, or else `Last-Modified` if it is strong (RFC
+/// 9110 13.1.5).
 pub fn strong_validator(fields: &HeaderMap) -> Option<HeaderValue> {
     match fields.get(ETAG) {
         Some(tag) if tag.as_bytes().starts_with(b"\"") => Some(tag.clone()),
@@ -105,8 +108,8 @@ pub fn strong_validator(fields: &HeaderMap) -> Option<HeaderValue> {
     }
 }
 
-/// A file that was modified just before it was sent may have been modified again in the same second. The date names a version only
-/// when it was old already, by so much that it does not matter whose clocks these are (RFC 9110 8.8.2.2).
+/// Returns whether `Last-Modified` is old enough to be a strong validator (RFC 9110 8.8.2.2). A file that was modified
+/// just before it was sent could have changed again within the same second. The margin also allows for clock skew.
 fn modified_long_before(fields: &HeaderMap) -> bool {
     const LONG: Duration = Duration::from_secs(60);
     match (date(fields, LAST_MODIFIED), date(fields, DATE)) {
@@ -119,12 +122,12 @@ fn length(fields: &HeaderMap) -> Option<u64> {
     fields.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// `Content-Range` (RFC 9110 14.4): the part of a content that an answer has.
+/// A parsed `Content-Range` header (RFC 9110 14.4). Both `first` and `last` are inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ContentRange {
     pub first: u64,
     pub last: u64,
-    /// `*` is `None`.
+    /// The size of the whole file, or `None` if the header has `*`.
     pub total: Option<u64>,
 }
 
@@ -143,7 +146,7 @@ impl ContentRange {
         self.first <= self.last && self.total.is_none_or(|total| self.last < total)
     }
 
-    /// Has a body of this length these bytes?
+    /// Returns whether the range covers exactly `length` bytes.
     pub fn is_of(self, length: u64) -> bool {
         length.checked_sub(1) == self.last.checked_sub(self.first)
     }
@@ -159,7 +162,7 @@ impl ContentRange {
     }
 }
 
-/// Digits only, and not more than fit.
+/// Parses an unsigned decimal number. Returns `None` if it contains anything but digits or does not fit in a `u64`.
 pub fn decimal(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return None;
@@ -202,10 +205,10 @@ mod tests {
         assert_eq!(ask(&tagged, false, 500_000, None, true), (500_000, some("bytes=500000-"), some("\"a\"")));
         assert_eq!(ask(&tagged, false, 500, Some(600), true), (500, some("bytes=500-599"), some("\"a\"")));
         assert_eq!(ask(&weak, false, 500_000, None, true), (500_000, some("bytes=500000-"), some(MODIFIED)));
-        // Another mirror: no If-Range, an overlap is compared.
+        // On another mirror, an overlap is compared instead of sending `If-Range`, unless the digest is known.
         assert_eq!(ask(&tagged, false, 500_000, None, false), (434_464, some("bytes=434464-"), None));
         assert_eq!(ask(&tagged, true, 500_000, None, false), (500_000, some("bytes=500000-"), None));
-        // Nothing to tell versions apart: everything is compared.
+        // Without a validator or a digest, the whole file is fetched again and compared.
         assert_eq!(ask(&bare, false, 500_000, None, true), (0, None, None));
         assert_eq!(ask(&bare, true, 500_000, None, true), (500_000, some("bytes=500000-"), None));
     }

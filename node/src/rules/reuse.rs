@@ -1,4 +1,4 @@
-//! Whether a stored answer will do for a request (RFC 9111 4, 5.2), and what a failed validation means.
+//! Decides whether a cached response can satisfy a request (RFC 9111 4, 5.2), and what to do if revalidation fails.
 
 use std::time::Duration;
 
@@ -10,42 +10,43 @@ use super::cache_control::Directives;
 use super::storing::Head;
 use crate::os::clock::Timestamp;
 
-/// Longest that an answer outlives its freshness while upstream cannot be reached, where nobody says how long it may.
+/// How long past its expiry a response can be served while upstream is unreachable, unless `stale-if-error` sets a
+/// limit.
 const STALE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// A stored answer, as `kept_fields` made it.
+/// A cached response whose headers were produced by `kept_fields`.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredAnswer<'a> {
     pub head: &'a Head,
-    /// When it came or was last confirmed.
+    /// When the response arrived or was last revalidated.
     pub confirmed_at: Timestamp,
 }
 
-/// The step for a request, of a package manager or any other client.
+/// How to handle a request, for repository content and other content alike.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reuse {
-    /// From the cache, nobody is asked.
+    /// Serve the cached response without contacting upstream.
     Serve,
-    /// From the cache, and ask upstream behind the client's back (RFC 5861 3).
+    /// Serve the cached response and revalidate it in the background (RFC 5861 3).
     ServeAndValidate,
-    /// Ask upstream with the stored validators; a new version comes with the answer.
+    /// Send a conditional request upstream. If the content has changed, the response contains the new version.
     Validate,
-    /// Nothing is stored: ask for it.
+    /// Fetch the content, because nothing is cached.
     Fetch,
-    /// 504: only what is stored was wanted, and it will not do (5.2.1.7).
+    /// Respond with 504, because the request has `only-if-cached` and no usable response is cached (RFC 9111 5.2.1.7).
     NotCached,
 }
 
-/// Why a stored answer has to be validated.
+/// The reason why a cached response must be revalidated.
 #[derive(PartialEq)]
 enum Obstacle {
-    /// The client or the answer says so.
+    /// A directive in the request or the response requires revalidation.
     Demanded,
-    /// It is no longer fresh, or not fresh enough for the client.
+    /// The response is stale, or is not fresh enough for the client.
     Stale,
 }
 
-/// Will what is stored do (4)?
+/// Decides whether the cached response, if there is one, can satisfy `request` (RFC 9111 4).
 pub fn reuse(request: &HeaderMap, stored: Option<StoredAnswer<'_>>, now: Timestamp) -> Reuse {
     let wish = Directives::of(request);
     let Some(stored) = stored else {
@@ -63,16 +64,17 @@ pub fn reuse(request: &HeaderMap, stored: Option<StoredAnswer<'_>>, now: Timesta
 fn obstacle(request: &HeaderMap, wish: &Directives, stored: &StoredAnswer<'_>, age: Duration) -> Option<Obstacle> {
     let control = Directives::of_answer(&stored.head.fields);
     let life = lifetime(stored.head.status, &stored.head.fields);
-    // 5.4: `Pragma` counts only where there is no `Cache-Control`.
+    // `Pragma` applies only if the request has no `Cache-Control` (RFC 9111 5.4).
     let pragma = !request.contains_key(CACHE_CONTROL)
         && request.get(PRAGMA).is_some_and(|v| v.as_bytes().eq_ignore_ascii_case(b"no-cache"));
     if wish.has("no-cache") || pragma || control.has_bare("no-cache") {
         return Some(Obstacle::Demanded);
     }
     let fresh = age < life;
-    // RFC 8246: a reload need not ask for what cannot have changed.
+    // A reload does not have to revalidate a fresh `immutable` response (RFC 8246).
     let unchanging = fresh && control.has("immutable");
-    // How stale an answer the client takes (5.2.1.2); without an argument any.
+    // `max-stale` limits how stale a response the client accepts. Without an argument, there is no limit (RFC 9111
+    // 5.2.1.2).
     let tolerance = if wish.has_bare("max-stale") { Some(Duration::MAX) } else { wish.seconds("max-stale") };
     let max_stale = tolerance.filter(|_| may_be_stale(&control));
     if let Some(max_age) = wish.seconds("max-age")
@@ -81,7 +83,7 @@ fn obstacle(request: &HeaderMap, wish: &Directives, stored: &StoredAnswer<'_>, a
     {
         return Some(Obstacle::Demanded);
     }
-    // A request for `max-age=0` is a request to ask, also of what came in this very second.
+    // `max-age=0` forces revalidation even if the response is less than a second old.
     if wish.seconds("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !unchanging {
         return Some(Obstacle::Demanded);
     }
@@ -92,7 +94,8 @@ fn obstacle(request: &HeaderMap, wish: &Directives, stored: &StoredAnswer<'_>, a
     (!fresh_enough && !tolerated).then_some(Obstacle::Stale)
 }
 
-/// RFC 5861 3: stale, but not by so much that anybody had to wait. A client that wants more than that waits.
+/// Returns whether `stale-while-revalidate` allows serving the response immediately (RFC 5861 3). A client with its own
+/// freshness directives must wait for revalidation.
 fn may_validate_later(wish: &Directives, stored: &StoredAnswer<'_>, age: Duration) -> bool {
     let control = Directives::of_answer(&stored.head.fields);
     let stale_by = age.saturating_sub(lifetime(stored.head.status, &stored.head.fields));
@@ -101,25 +104,27 @@ fn may_validate_later(wish: &Directives, stored: &StoredAnswer<'_>, age: Duratio
     may_be_stale(&control) && undemanding && most.is_some_and(|most| stale_by < most)
 }
 
-/// Directives that forbid a stale answer whatever happens (4.2.4); `s-maxage` implies one of them (5.2.2.10).
+/// Returns false if a directive forbids serving the response stale (RFC 9111 4.2.4). `s-maxage` implies
+/// `proxy-revalidate` (RFC 9111 5.2.2.10).
 fn may_be_stale(control: &Directives) -> bool {
     let forbidding = ["must-revalidate", "proxy-revalidate", "s-maxage"].iter().any(|name| control.has(name));
     !forbidding && !control.has_bare("no-cache")
 }
 
-/// How a validation failed.
+/// The way in which a revalidation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// No answer.
+    /// Upstream did not respond.
     Unreachable,
-    /// An answer with this status.
+    /// Upstream responded with this error status.
     Status(StatusCode),
 }
 
-/// May the stored answer be sent after all? `None`: pass on the failure, which is a 504 when there was no answer (5.2.2.2).
+/// Returns the cached response's age if it can be served despite a failed revalidation. On `None`, the caller forwards
+/// the error, or sends 504 if upstream did not respond (RFC 9111 5.2.2.2).
 ///
-/// Without a word on it an answer may be stale while its origin is out of reach (4.2.4), not because the origin says 5xx: that
-/// needs `stale-if-error` of the answer or the request (RFC 5861 4), which then also says for how long.
+/// By default, a stale response can be served while upstream is unreachable (RFC 9111 4.2.4), but not after a 5xx
+/// status. That requires `stale-if-error` in the response or the request (RFC 5861 4), which also sets the time limit.
 pub fn failed(request: &HeaderMap, stored: StoredAnswer<'_>, failure: Failure, now: Timestamp) -> Option<Duration> {
     let control = Directives::of_answer(&stored.head.fields);
     let wish = Directives::of(request);

@@ -1,5 +1,5 @@
-//! Whether an answer is stored (RFC 9111 3), what of its head is, what a 304 changes in it, and what an unsafe method
-//! invalidates (4.4).
+//! Decides whether a response is cached (RFC 9111 3), which headers are cached with it, how a 304 updates them, and
+//! which URLs an unsafe method invalidates (RFC 9111 4.4).
 
 use http::header::{
     AGE, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_LOCATION, CONTENT_RANGE, COOKIE, DATE,
@@ -13,53 +13,56 @@ use super::version;
 use crate::content::Url;
 use crate::os::clock::Timestamp;
 
-/// Upstream's fields that are worth keeping with the content.
+/// The status and upstream headers that are cached with a response body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
     pub status: StatusCode,
     pub fields: HeaderMap,
 }
 
-/// Why an answer is not stored.
+/// The reason why a response is not cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotStored {
-    /// Interim, partial, or 304: no whole answer. Of a class that nobody knows. With `must-understand`: a status whose caching rules are not known here.
+    /// The status is not cacheable: it is 1xx, 206, 304 or invalid, or the response has `must-understand` and the node
+    /// does not know the caching rules for the status.
     Status,
     NoStore,
-    /// The client forbade it.
+    /// The request has `no-store`.
     RequestNoStore,
     Private,
-    /// To a request with credentials, without leave to share it (3.5).
+    /// The request has `Authorization`, and the response does not explicitly allow sharing (RFC 9111 3.5).
     Authorized,
-    /// With a cookie, or to one, without leave to share it.
+    /// The request or response has a cookie, and the response does not explicitly allow sharing.
     Cookie,
-    /// Differs by what no request tells.
+    /// The response has `Vary: *`, or a `Vary` header that is invalid or too long.
     Varies,
-    /// Nothing says that it may be stored.
+    /// The status is not cacheable by default, and no header permits caching.
     NotPermitted,
-    /// Never fresh, and nothing to validate it with.
+    /// The response has neither an explicit freshness lifetime nor a validator, so it could never be reused.
     Useless,
-    /// A package manager's file in a coding that was not asked for.
+    /// A repository file arrived with a content coding that the node did not request.
     Encoded,
-    /// Only the end of the connection says where it ends, which may have come too early.
+    /// The body ends only when the connection closes, so truncation cannot be detected.
     WithoutEnd,
 }
 
-/// May an answer to a GET be stored (3)? That it came whole is for the caller to see to. Nothing is changed.
+/// Checks whether the response to a GET request can be cached (RFC 9111 3). The caller must check that the body is
+/// complete.
 pub fn storable(request: &HeaderMap, status: StatusCode, fields: &HeaderMap) -> Result<(), NotStored> {
     let control = Directives::of_answer(fields);
     let shared = control.has("public") || control.has("s-maxage");
     refuse(!matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304), NotStored::Status)?;
     refuse(Directives::of(request).has("no-store"), NotStored::RequestNoStore)?;
     match control.has("must-understand") {
-        // `no-store` beside it is for caches that do not understand it (5.2.2.3).
+        // A cache that implements `must-understand` ignores the accompanying `no-store` (RFC 9111 5.2.2.3).
         true => refuse(!is_heuristically_cacheable(status), NotStored::Status)?,
         false => refuse(control.has("no-store"), NotStored::NoStore)?,
     }
     refuse(control.has_bare("private"), NotStored::Private)?;
     let with_leave = shared || control.has("must-revalidate");
     refuse(request.contains_key(AUTHORIZATION) && !with_leave, NotStored::Authorized)?;
-    // RFC 9111 7.3 leaves cookies to the server; servers forget, so an answer that sets one must be shared explicitly.
+    // RFC 9111 7.3 expects servers to mark responses with cookies as private, but they often do not. Require explicit
+    // permission to share them.
     let cookies = fields.contains_key(SET_COOKIE) || request.contains_key(COOKIE);
     refuse(cookies && !shared, NotStored::Cookie)?;
     refuse(super::names(fields).is_none(), NotStored::Varies)?;
@@ -75,8 +78,9 @@ pub(super) fn refuse(refused: bool, why: NotStored) -> Result<(), NotStored> {
     if refused { Err(why) } else { Ok(()) }
 }
 
-/// May a stored answer be given to a request with credentials? To `Authorization` with the leave that storing would need (3.5);
-/// to a cookie when somebody has thought about caching, since a guess at its freshness knows nothing of cookies.
+/// Returns whether a cached response can be served to a request that may carry credentials. `Authorization` requires
+/// the same permission as caching does (RFC 9111 3.5). `Cookie` requires explicit caching headers, because heuristic
+/// freshness does not take cookies into account.
 pub fn may_be_shared_with(request: &HeaderMap, fields: &HeaderMap) -> bool {
     let (login, cookie) = (request.contains_key(AUTHORIZATION), request.contains_key(COOKIE));
     if !login && !cookie {
@@ -88,11 +92,11 @@ pub fn may_be_shared_with(request: &HeaderMap, fields: &HeaderMap) -> bool {
         && (!cookie || shared || explicit_lifetime(&control, fields).is_some())
 }
 
-/// Returns the fields to store (3.1): without those of one client, with a `Date`, and with the
-/// `Age` that it had when it came, so that its age can be told from the time of its coming alone.
+/// Returns the headers to cache (RFC 9111 3.1). Client-specific headers are removed and a missing `Date` is added.
+/// `Age` is set to the age on arrival, so that the current age can be calculated from the arrival time alone.
 pub fn kept_fields(fields: &HeaderMap, exchange: Exchange) -> HeaderMap {
     let control = Directives::of_answer(fields);
-    // Fields that must not be reused without asking (5.2.2.4) or shared (5.2.2.7) are not kept.
+    // Drop the headers that `no-cache="…"` (RFC 9111 5.2.2.4) or `private="…"` (RFC 9111 5.2.2.7) lists.
     let qualified: Vec<_> = control.field_names("no-cache").chain(control.field_names("private")).collect();
     let mut kept = filtered(fields, |name| is_end_to_end(name) && !qualified.contains(name));
     date(&mut kept, exchange.answered_at);
@@ -100,7 +104,7 @@ pub fn kept_fields(fields: &HeaderMap, exchange: Exchange) -> HeaderMap {
     kept
 }
 
-/// Dates what came without a date with the time at which it came (RFC 9110 6.6.1).
+/// Sets `Date` to the arrival time if the response has no valid `Date` (RFC 9110 6.6.1).
 pub fn date(fields: &mut HeaderMap, came_at: Timestamp) {
     let dated = version::date(fields, DATE).is_some();
     if !dated && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(came_at.to_system_time())) {
@@ -108,18 +112,18 @@ pub fn date(fields: &mut HeaderMap, came_at: Timestamp) {
     }
 }
 
-/// A stored head with the fields of a 304 (3.2). What describes the stored bytes stays as it is.
+/// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached bytes are kept.
 pub fn updated(stored: &HeaderMap, fields: &HeaderMap, exchange: Exchange) -> HeaderMap {
     let mut updated = stored.clone();
     update(&mut updated, &kept_fields(fields, exchange));
     updated
 }
 
-/// Puts newer fields in the place of older ones, but for those that describe the bytes.
+/// Replaces headers in `head` with those in `new`, except for the headers that describe the cached bytes.
 pub fn update(head: &mut HeaderMap, new: &HeaderMap) {
-    // `Vary` has chosen the key.
+    // `Vary` must not change either, because it determined the cache key.
     let of_the_bytes = [CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, VARY];
-    // An answer with other ideas of its freshness must not be read together with the old ones.
+    // A new `Cache-Control` must not be combined with the old `Expires`.
     if new.contains_key(CACHE_CONTROL) && !new.contains_key(EXPIRES) {
         head.remove(EXPIRES);
     }
@@ -131,13 +135,15 @@ pub fn update(head: &mut HeaderMap, new: &HeaderMap) {
     }
 }
 
-/// Returns the fields of a 304 to a request with credentials that are about the content; all else in it may be about that client.
+/// Returns only the freshness and validator headers of a 304. This is used for requests with credentials, where the
+/// other headers may be specific to that client.
 pub fn freshness_fields(fields: &HeaderMap) -> HeaderMap {
     const SAID: [HeaderName; 6] = [AGE, CACHE_CONTROL, DATE, ETAG, EXPIRES, LAST_MODIFIED];
     filtered(fields, |name| SAID.contains(name))
 }
 
-/// Returns the fields that are for the first client alone, and for none that is answered from the store (5.2.2.4, 5.2.2.7).
+/// Returns the headers that only the original client receives and that are never served from the cache (RFC 9111
+/// 5.2.2.4, 5.2.2.7).
 pub fn own_fields(fields: &HeaderMap) -> HeaderMap {
     let control = Directives::of_answer(fields);
     let qualified: Vec<_> = control.field_names("no-cache").chain(control.field_names("private")).collect();
@@ -148,19 +154,20 @@ pub(super) fn filtered(fields: &HeaderMap, is_kept: impl Fn(&HeaderName) -> bool
     fields.iter().filter(|(name, _)| is_kept(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Fields that are about the message as it is stored, not about one proxy or one client. Those of one connection have been removed when it came.
+/// Returns whether a header describes the cached message, as opposed to one proxy or client. Hop-by-hop headers were
+/// already removed on arrival.
 pub(super) fn is_end_to_end(name: &HeaderName) -> bool {
     *name != CONTENT_LENGTH && *name != SET_COOKIE && name != "cache-status"
 }
 
-/// Does a method change what it is about? One that is not known here may.
+/// Returns whether `method` can modify the resource. Unknown methods count as unsafe.
 pub fn is_unsafe(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
 }
 
-/// The URLs of which nothing stored may be used without validation any more: what was asked for, and what `Location` and
-/// `Content-Location` name at the same origin (elsewhere a server has no say). Nothing for a safe method or an error.
-/// `resolve` reads a reference relative to a URL (RFC 3986 5).
+/// Returns the URLs whose cached responses must be revalidated after a successful unsafe request: the request URL, and
+/// the URLs in `Location` and `Content-Location` if they have the same origin. A server must not be able to invalidate
+/// other origins. `resolve` resolves a reference against a URL (RFC 3986 5).
 pub fn invalidated(
     method: &Method,
     url: &Url,

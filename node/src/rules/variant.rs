@@ -1,4 +1,4 @@
-//! `Vary` (RFC 9111 4.1): which of several answers under one URL a request selects.
+//! Implements `Vary` (RFC 9111 4.1), which selects one of several cached responses for the same URL.
 
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderName, VARY};
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -7,19 +7,19 @@ use super::cache_control::members;
 use super::storing::Head;
 use crate::content::{KeyHash, Url};
 
-/// More names than this are taken for `*`.
+/// Maximum number of header names in `Vary`. A longer list is treated like `*`.
 const NAMES_MAX: usize = 16;
 
-/// So many variants are kept of one URL.
+/// Maximum number of variants cached for one URL.
 pub const VARIANTS_MAX: usize = 16;
 
-/// The request fields by which an answer varies, sorted; `None` for `*`, which no request can satisfy, and for what cannot
-/// be read. A coded answer varies by `Accept-Encoding`, whether it says so or not.
+/// Returns the sorted names of the request headers by which a response varies. Returns `None` if `Vary` is `*`, which
+/// matches no request, or is invalid or too long. A response with a content coding always varies by `Accept-Encoding`.
 pub fn names(fields: &HeaderMap) -> Option<Vec<HeaderName>> {
     let mut names = Vec::new();
     for line in fields.get_all(VARY) {
         for name in line.to_str().ok()?.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-            // `*` is a legal character of a field name.
+            // `HeaderName` accepts `*` as a valid name, so it must be rejected explicitly.
             names.push(HeaderName::try_from(name).ok().filter(|_| !name.contains('*'))?);
         }
     }
@@ -30,33 +30,35 @@ pub fn names(fields: &HeaderMap) -> Option<Vec<HeaderName>> {
     (names.len() <= NAMES_MAX).then_some(names)
 }
 
-/// The record under a URL whose answers vary, in the place of an answer: the deciding fields, and the stored variants.
+/// The record that is cached instead of a response for a URL whose responses vary. It lists the selecting headers and
+/// the cached variants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Variants {
-    /// Part of all keys: without this list, or with a new one, older variants are not found again.
+    /// A value included in every variant's key, so that old variants become unreachable when this record is lost or
+    /// replaced.
     generation: String,
-    /// Sorted, never empty.
+    /// The names of the request headers that select a variant. Sorted and never empty.
     names: Vec<HeaderName>,
-    /// The newest last.
+    /// The cache keys of the variants, oldest first.
     keys: Vec<KeyHash>,
 }
 
-/// A place for a variant.
+/// The result of adding a variant: the updated record and the variant's cache key.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Admitted {
     pub variants: Variants,
     pub key: KeyHash,
-    /// Keys of variants that are not to be kept any longer.
+    /// The keys of variants that the caller should remove from the cache.
     pub superfluous: Vec<KeyHash>,
 }
 
 impl Variants {
-    /// No answer is stored with this status, so none is taken for a list.
+    /// The status that marks a cache entry as a `Variants` record. Real responses are never cached with it.
     const STATUS: StatusCode = StatusCode::CONTINUE;
     const GENERATION: HeaderName = HeaderName::from_static("generation");
     const KEY: HeaderName = HeaderName::from_static("variant");
 
-    /// Reads what is stored under a URL; `None` when that is an answer.
+    /// Decodes the record from a cache entry's headers. Returns `None` if the entry is an ordinary response.
     pub fn read(head: &Head) -> Option<Self> {
         let fields = &head.fields;
         let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
@@ -69,7 +71,7 @@ impl Variants {
         })
     }
 
-    /// As it is stored.
+    /// Encodes the record as the headers of a cache entry.
     pub fn head(&self) -> Head {
         let mut fields = HeaderMap::new();
         fields.extend(HeaderValue::try_from(&self.generation).ok().map(|value| (Self::GENERATION, value)));
@@ -84,9 +86,9 @@ impl Variants {
         Head { status: Self::STATUS, fields }
     }
 
-    /// The key of the variant that a request selects.
+    /// Returns the cache key of the variant that `request` selects.
     pub fn key(&self, url: &Url, request: &HeaderMap) -> KeyHash {
-        // A line break stands in no URL and no field, so two different selections never read the same.
+        // URLs and headers cannot contain line breaks, so different selections never produce the same text.
         let mut text = format!("{}\n{}", url.as_str(), self.generation);
         for name in &self.names {
             text.push('\n');
@@ -99,8 +101,8 @@ impl Variants {
         KeyHash::of(text.as_bytes())
     }
 
-    /// Finds a place for the answer to `request`, which varies by `names`, among those that are known. `generation` is a new
-    /// one, for when answers vary by more than was known: then all have new keys.
+    /// Adds the response to `request`, which varies by `names`, to the `known` variants. If it varies by additional
+    /// headers, the record switches to the new `generation` and all existing variants are dropped.
     pub fn admit(
         known: Option<Self>,
         url: &Url,
@@ -128,8 +130,8 @@ impl Variants {
     }
 }
 
-/// A field's value in the one form of all that mean the same; `None` when it is missing, which is not the same as empty
-/// (RFC 9110 12.5.3). The order of what a client accepts means nothing, and neither does the case of codings.
+/// Normalises a request header so that equivalent values are equal. Returns `None` for a missing header, which differs
+/// from an empty one (RFC 9110 12.5.3). In `Accept-Encoding`, order and case are ignored.
 fn normal(name: &HeaderName, request: &HeaderMap) -> Option<String> {
     let lines: Vec<_> = request.get_all(name).iter().map(|line| String::from_utf8_lossy(line.as_bytes())).collect();
     if lines.is_empty() {
@@ -243,10 +245,10 @@ mod tests {
         assert_eq!(after.variants.names, [ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         assert_eq!(after.superfluous, [old]);
         assert_ne!(after.key, old);
-        // By less, or by nothing: the place is that of all.
+        // A response that varies by fewer headers, or by none, keeps the existing key.
         let less = Variants::admit(Some(before), &url(), &HeaderMap::new(), &[], "2".into());
         assert_eq!((less.key, less.superfluous), (old, vec![]));
-        // After the list is lost nothing of it is found again.
+        // If the record is lost, the old variants become unreachable.
         let lost = Variants::admit(None, &url(), &HeaderMap::new(), &[ACCEPT_ENCODING], "3".into());
         assert_ne!(lost.key, old);
     }

@@ -1,4 +1,4 @@
-//! Versions of a content, and the validators that tell them apart (RFC 9110 8.8).
+//! Compares versions of a file using HTTP validators (RFC 9110 8.8).
 
 use std::time::{Duration, SystemTime};
 
@@ -8,17 +8,17 @@ use http::{HeaderMap, HeaderValue};
 use super::quirks::is_date_of_build;
 use crate::content::Digest;
 
-/// A version of a content, by what is known of it.
+/// The information that identifies one version of a file.
 #[derive(Debug, Clone, Copy)]
 pub struct Version<'a> {
-    /// Of the answer that it came with.
+    /// The headers of the response that delivered this version.
     pub fields: &'a HeaderMap,
     pub total: Option<u64>,
-    /// The digest that its bytes must have, if it says which they are ([`Digest::is_exact`]).
+    /// The expected digest, if it identifies the exact bytes ([`Digest::is_exact`]).
     pub digest: Option<&'a Digest>,
 }
 
-/// Their version beside ours.
+/// How another version of a file relates to the one that the node has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Comparison {
     Same,
@@ -26,20 +26,22 @@ pub enum Comparison {
     Older,
 }
 
-/// Tags of one content that are remembered.
+/// Maximum number of entity tags stored for one file.
 const TAGS_MAX: usize = 8;
 
-/// The tags of a stored content. Servers that share a name may each have their own for the same bytes; clients get the first.
+/// Returns the entity tags of a cached file. Servers behind one host name can use different tags for the same bytes.
+/// Clients receive the first tag.
 fn tags(fields: &HeaderMap) -> impl Iterator<Item = &HeaderValue> {
     fields.get_all(ETAG).iter()
 }
 
-/// Has the content come from several servers, so that another tag does not mean another version?
+/// Returns whether the file has been seen with several entity tags, in which case a different tag does not imply a
+/// different version.
 pub fn has_several_tags(fields: &HeaderMap) -> bool {
     tags(fields).nth(1).is_some()
 }
 
-/// Adds the tags that another answer with the same bytes has.
+/// Adds the entity tags from another response that had the same content, up to `TAGS_MAX`.
 pub fn add_tags(fields: &mut HeaderMap, other: &HeaderMap) {
     for tag in tags(other) {
         if tags(fields).count() < TAGS_MAX && tags(fields).all(|known| known != tag) {
@@ -49,12 +51,13 @@ pub fn add_tags(fields: &mut HeaderMap, other: &HeaderMap) {
 }
 
 impl Version<'_> {
-    /// Compares another version with this one: by digest, else by entity tag with length, else by date with length. An earlier date is an older
-    /// version (a lagging mirror must not take a repository back), unless ours is dated ahead of their clock. Anything else that differs is a newer
-    /// one.
+    /// Compares `theirs` with this version by digest, then by entity tag and size, then by date and size. An earlier
+    /// date means an older version, so that a lagging mirror cannot roll a repository back, unless this version is
+    /// dated in the other server's future. Any other difference counts as newer.
     ///
-    /// Different tags of one server are different versions. Each mirror has tags of its own, so that those of two (`one_server`
-    /// is false) say nothing by being different; mirrors do keep the dates. A length that is not told contradicts no tag, but proves nothing.
+    /// Different tags from the same server mean different versions. If `one_server` is false, different tags prove
+    /// nothing, because each mirror generates its own. Mirrors do preserve dates. An unknown size does not contradict a
+    /// matching tag, but does not confirm a matching date.
     pub fn compare(self, theirs: Version<'_>, one_server: bool) -> Comparison {
         let is_other_length = self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs);
         let tag = theirs.fields.get(ETAG).filter(|_| self.fields.contains_key(ETAG));
@@ -64,7 +67,7 @@ impl Version<'_> {
         match (date(self.fields, LAST_MODIFIED), date(theirs.fields, LAST_MODIFIED)) {
             _ if self.digest.is_some() && self.digest == theirs.digest => Comparison::Same,
             _ if strong && !is_other_length => Comparison::Same,
-            // A weak tag says that the meaning is the same, which for a file it is only with the same date.
+            // A weak tag only guarantees equivalent meaning, so the dates must not differ either.
             (a, b) if same_tag == Some(true) && !is_other_length && (a == b || a.is_none() || b.is_none()) => {
                 Comparison::Same
             }
@@ -74,7 +77,7 @@ impl Version<'_> {
         }
     }
 
-    /// Is theirs surely another version? An answer with less to tell may be about this one.
+    /// Returns whether `theirs` is definitely a different version. A missing size or validator is not a contradiction.
     pub fn is_contradicted_by(self, theirs: Version<'_>, one_server: bool) -> bool {
         let differs = |name| {
             let both = self.fields.get(&name).zip(theirs.fields.get(&name));
@@ -86,22 +89,24 @@ impl Version<'_> {
     }
 }
 
-/// Does a modification lie in the future of who answers? Such a date says nothing of what came later. Clocks may differ by a day.
+/// Returns whether `modified` is in the future according to the response's `Date`, allowing one day of clock skew. Such
+/// a date cannot be used to order versions.
 fn is_ahead(modified: SystemTime, theirs: &HeaderMap) -> bool {
     date(theirs, DATE).is_some_and(|now| modified > now + Duration::from_secs(24 * 3600))
 }
 
-/// Has this head anything that upstream can compare?
+/// Returns whether the headers contain a validator for a conditional request.
 pub fn has_validators(fields: &HeaderMap) -> bool {
     fields.contains_key(ETAG) || fields.contains_key(LAST_MODIFIED)
 }
 
-/// Does another content surely have another tag? A date alone may stay: reproducible builds have the same each time.
+/// Returns whether changed content is certain to get a different entity tag. A date alone is not enough, because
+/// reproducible builds always use the same one.
 pub fn tells_versions_apart(fields: &HeaderMap) -> bool {
     fields.contains_key(ETAG) && !date(fields, LAST_MODIFIED).is_some_and(is_date_of_build)
 }
 
-/// The conditions of a revalidation (RFC 9110 13.1).
+/// Returns the conditional headers for revalidating a cached response (RFC 9110 13.1).
 pub fn conditions(fields: &HeaderMap) -> HeaderMap {
     let mut conditions = HeaderMap::new();
     let tags: Vec<&[u8]> = tags(fields).map(HeaderValue::as_bytes).collect();
@@ -114,7 +119,8 @@ pub fn conditions(fields: &HeaderMap) -> HeaderMap {
     conditions
 }
 
-/// Is a 304 about the stored answer (RFC 9111 4.3.4)? One that names another version confirms nothing: ask again without conditions.
+/// Returns whether a 304 applies to the cached response (RFC 9111 4.3.4). If it names another version, the caller must
+/// repeat the request without conditions.
 pub fn validates(stored: &HeaderMap, fields: &HeaderMap) -> bool {
     match (fields.get(ETAG), fields.get(LAST_MODIFIED)) {
         (Some(theirs), _) if theirs.as_bytes().starts_with(b"W/") => {
@@ -126,12 +132,12 @@ pub fn validates(stored: &HeaderMap, fields: &HeaderMap) -> bool {
     }
 }
 
-/// RFC 9110 8.8.3.2: the same, and neither is weak.
+/// Compares entity tags strongly: they must be identical and not weak (RFC 9110 8.8.3.2).
 pub fn strongly_equal(a: &[u8], b: &[u8]) -> bool {
     a == b && is_opaque_tag(a)
 }
 
-/// RFC 9110 8.8.3.2: the same but for weakness.
+/// Compares entity tags weakly, ignoring any `W/` prefix (RFC 9110 8.8.3.2).
 pub fn weakly_equal(a: &[u8], b: &[u8]) -> bool {
     let opaque = |tag: &'_ [u8]| tag.strip_prefix(b"W/").unwrap_or(tag).to_vec();
     let (a, b) = (opaque(a), opaque(b));
@@ -142,12 +148,12 @@ fn is_opaque_tag(tag: &[u8]) -> bool {
     tag.len() >= 2 && tag.starts_with(b"\"") && tag.ends_with(b"\"")
 }
 
-/// The date of a field; `None` when it is missing, repeated or no date, which all mean the same: it says nothing.
+/// Parses a date header. Returns `None` if it is missing, repeated or invalid.
 pub fn date(fields: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
     httpdate::parse_http_date(sole(fields, name)?.to_str().ok()?).ok()
 }
 
-/// The value of a field that stands there once.
+/// Returns a header's value if the header occurs exactly once.
 pub fn sole(fields: &HeaderMap, name: HeaderName) -> Option<&HeaderValue> {
     let mut values = fields.get_all(name).iter();
     let value = values.next()?;

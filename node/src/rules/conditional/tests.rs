@@ -22,7 +22,7 @@ fn conditions_in_the_order_of_rfc9110_13_2_2() {
     let stored = fields(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
     for (request, condition) in [
         (&[][..], Full),
-        // 13.1.1
+        // These cases cover `If-Match` (RFC 9110 13.1.1).
         (&[("if-match", "\"a\"")], Full),
         (&[("if-match", "*")], Full),
         (&[("if-match", "\"b\", \"a\"")], Full),
@@ -30,12 +30,12 @@ fn conditions_in_the_order_of_rfc9110_13_2_2() {
         (&[("if-match", "\"b\"")], PreconditionFailed),
         (&[("if-match", "\"b\""), ("if-none-match", "\"a\"")], PreconditionFailed),
         (&[("if-match", "\"a\""), ("if-none-match", "\"a\"")], NotModified),
-        // 13.1.4, and that If-Match is preferred
+        // `If-Unmodified-Since` applies only without `If-Match` (RFC 9110 13.1.4).
         (&[("if-unmodified-since", MONDAY)], Full),
         (&[("if-unmodified-since", SUNDAY)], PreconditionFailed),
         (&[("if-unmodified-since", "yesterday")], Full),
         (&[("if-match", "\"a\""), ("if-unmodified-since", SUNDAY)], Full),
-        // 13.1.2
+        // These cases cover `If-None-Match` (RFC 9110 13.1.2).
         (&[("if-none-match", "\"a\"")], NotModified),
         (&[("if-none-match", "W/\"a\"")], NotModified),
         (&[("if-none-match", "*")], NotModified),
@@ -44,15 +44,15 @@ fn conditions_in_the_order_of_rfc9110_13_2_2() {
         (&[("if-none-match", "\"b\""), ("if-none-match", "\"a\"")], NotModified),
         (&[("if-none-match", "a")], Full),
         (&[("if-none-match", "")], Full),
-        // 13.1.3, and that If-None-Match is preferred
+        // `If-Modified-Since` applies only without `If-None-Match` (RFC 9110 13.1.3).
         (&[("if-modified-since", MONDAY)], NotModified),
-        // The time of the client's own fetch says nothing of what it got.
+        // A later date may be the client's download time, which does not identify the version that it has.
         (&[("if-modified-since", TUESDAY)], Full),
         (&[("if-modified-since", SUNDAY)], Full),
         (&[("if-modified-since", "0")], Full),
         (&[("if-modified-since", MONDAY), ("if-modified-since", SUNDAY)], Full),
         (&[("if-modified-since", MONDAY), ("if-none-match", "\"b\"")], Full),
-        // The old forms of dates (5.6.7)
+        // The obsolete date formats are accepted too (RFC 9110 5.6.7).
         (&[("if-modified-since", "Monday, 02-Jan-23 03:04:05 GMT")], NotModified),
         (&[("if-modified-since", "Mon Jan  2 03:04:05 2023")], NotModified),
     ] {
@@ -95,7 +95,7 @@ fn methods_and_statuses() {
         (Method::HEAD, &none_match, StatusCode::OK, Condition::NotModified),
         (Method::PUT, &none_match, StatusCode::OK, Condition::PreconditionFailed),
         (Method::PUT, &since, StatusCode::OK, Condition::Full),
-        // 13.2.1: conditions of what is no success are ignored.
+        // Preconditions are ignored unless the cached status is 2xx (RFC 9110 13.2.1).
         (Method::GET, &none_match, StatusCode::NOT_FOUND, Condition::Full),
         (Method::GET, &since, StatusCode::MOVED_PERMANENTLY, Condition::Full),
     ] {
@@ -115,7 +115,7 @@ fn ranges_rfc9110_13_1_5() {
         ("W/\"a\"", &weak, false),
         ("\"a\"", &weak, false),
         ("\"a\"", &dated, false),
-        // A date is compared exactly: neither an earlier nor a later one will do.
+        // A date in `If-Range` must match exactly. Earlier and later dates both fail.
         (MONDAY, &stored, true),
         (MONDAY, &dated, true),
         (SUNDAY, &dated, false),

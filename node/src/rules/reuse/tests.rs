@@ -4,7 +4,7 @@ use super::*;
 const THEN: Timestamp = Timestamp(1_672_660_800_000);
 const FRESH: &[(&str, &str)] = &[("cache-control", "max-age=60")];
 
-/// Returns the step for a request, `after` seconds after the answer was stored.
+/// Returns the decision for a request made `after` seconds after the response was cached.
 fn ask(request: &[(&'static str, &'static str)], stored: &[(&'static str, &'static str)], after: u64) -> Reuse {
     let head = Head { status: StatusCode::OK, fields: fields(stored) };
     let stored = StoredAnswer { head: &head, confirmed_at: THEN };
@@ -26,7 +26,7 @@ fn answers_rfc9111_4_and_5_2_2() {
         (&[("cache-control", "max-age=60, must-revalidate")], 59, Reuse::Serve),
         (&[("cache-control", "max-age=0")], 0, Reuse::Validate),
         (&[("etag", "\"a\"")], 0, Reuse::Validate),
-        // RFC 5861 3
+        // These cases cover `stale-while-revalidate` (RFC 5861 3).
         (&[("cache-control", "max-age=60, stale-while-revalidate=60")], 59, Reuse::Serve),
         (&[("cache-control", "max-age=60, stale-while-revalidate=60")], 61, Reuse::ServeAndValidate),
         (&[("cache-control", "max-age=60, stale-while-revalidate=60")], 119, Reuse::ServeAndValidate),
@@ -40,21 +40,21 @@ fn answers_rfc9111_4_and_5_2_2() {
 #[test]
 fn requests_rfc9111_5_2_1() {
     for (request, stored, after, expected) in [
-        // 5.2.1.4, 5.4
+        // These cases cover `no-cache` and `Pragma` (RFC 9111 5.2.1.4, 5.4).
         (&[("cache-control", "no-cache")][..], FRESH, 0, Reuse::Validate),
         (&[("pragma", "no-cache")], FRESH, 0, Reuse::Validate),
         (&[("pragma", "no-cache"), ("cache-control", "max-age=30")], FRESH, 0, Reuse::Serve),
-        // 5.2.1.1
+        // These cases cover `max-age` (RFC 9111 5.2.1.1).
         (&[("cache-control", "max-age=0")], FRESH, 0, Reuse::Validate),
         (&[("cache-control", "max-age=30")], FRESH, 30, Reuse::Serve),
         (&[("cache-control", "max-age=30")], FRESH, 31, Reuse::Validate),
         (&[("cache-control", "max-age=90")], FRESH, 60, Reuse::Validate),
         (&[("cache-control", "max-age=soon")], FRESH, 0, Reuse::Validate),
-        // 5.2.1.3
+        // These cases cover `min-fresh` (RFC 9111 5.2.1.3).
         (&[("cache-control", "min-fresh=10")], FRESH, 50, Reuse::Serve),
         (&[("cache-control", "min-fresh=10")], FRESH, 51, Reuse::Validate),
         (&[("cache-control", "min-fresh=99999999999999999999")], FRESH, 0, Reuse::Validate),
-        // 5.2.1.2
+        // These cases cover `max-stale` (RFC 9111 5.2.1.2).
         (&[("cache-control", "max-stale")], FRESH, 6000, Reuse::Serve),
         (&[("cache-control", "max-stale=5")], FRESH, 65, Reuse::Serve),
         (&[("cache-control", "max-stale=5")], FRESH, 66, Reuse::Validate),
@@ -65,19 +65,19 @@ fn requests_rfc9111_5_2_1() {
         (&[("cache-control", "max-stale")], &[("cache-control", "max-age=60, proxy-revalidate")], 61, Reuse::Validate),
         (&[("cache-control", "max-stale")], &[("cache-control", "s-maxage=60")], 61, Reuse::Validate),
         (&[("cache-control", "max-stale")], &[("cache-control", "max-age=60, no-cache")], 61, Reuse::Validate),
-        // RFC 5861 3: who demands more waits.
+        // A client with its own freshness directive waits despite `stale-while-revalidate` (RFC 5861 3).
         (
             &[("cache-control", "min-fresh=1")],
             &[("cache-control", "max-age=60, stale-while-revalidate=60")],
             61,
             Reuse::Validate,
         ),
-        // 5.2.1.7
+        // These cases cover `only-if-cached` (RFC 9111 5.2.1.7).
         (&[("cache-control", "only-if-cached")], FRESH, 59, Reuse::Serve),
         (&[("cache-control", "only-if-cached")], FRESH, 60, Reuse::NotCached),
         (&[("cache-control", "only-if-cached, max-stale")], FRESH, 60, Reuse::Serve),
         (&[("cache-control", "only-if-cached, no-cache")], FRESH, 0, Reuse::NotCached),
-        // RFC 8246
+        // These cases cover `immutable` (RFC 8246).
         (&[("cache-control", "max-age=0")], &[("cache-control", "max-age=60, immutable")], 59, Reuse::Serve),
         (&[("cache-control", "max-age=0")], &[("cache-control", "max-age=60, immutable")], 60, Reuse::Validate),
         (&[("cache-control", "no-cache")], &[("cache-control", "max-age=60, immutable")], 59, Reuse::Validate),
@@ -125,7 +125,7 @@ fn failures_rfc9111_4_2_4_and_rfc5861() {
 }
 
 proptest::proptest! {
-    /// An answer that forbids staleness is never sent stale, whatever a client asks.
+    /// A response that requires revalidation is never served stale, whatever the request's directives are.
     #[test]
     fn never_stale_against_its_will(
         wish in "(max-stale(=[0-9]{1,12})?|max-age=[0-9]{1,12}|min-fresh=[0-9]{1,12}|only-if-cached|stale-if-error=9|, ){0,6}",

@@ -23,14 +23,14 @@ fn answers_rfc9111_3() {
         (200, &[("cache-control", "max-age=0"), ("etag", "\"a\"")], Ok(())),
         (200, &[("expires", "0")], Err(NotStored::Useless)),
         (200, &[("cache-control", "no-cache"), ("etag", "\"a\"")], Ok(())),
-        // 5.2.2.5, 5.2.2.7
+        // These cases cover `no-store` and `private` (RFC 9111 5.2.2.5, 5.2.2.7).
         (200, &[("cache-control", "no-store, max-age=60")], Err(NotStored::NoStore)),
         (200, &[("cache-control", "PRIVATE, max-age=60")], Err(NotStored::Private)),
         (200, &[("cache-control", "private=\"x-user\", max-age=60")], Ok(())),
-        // 5.2.2.3
+        // These cases cover `must-understand` (RFC 9111 5.2.2.3).
         (200, &[("cache-control", "must-understand, no-store, max-age=60")], Ok(())),
         (299, &[("cache-control", "must-understand, no-store, max-age=60")], Err(NotStored::Status)),
-        // Statuses (RFC 9110 15.1)
+        // Only some statuses are cacheable by default (RFC 9110 15.1).
         (301, &[("etag", "\"a\"")], Ok(())),
         (404, &[FRESH], Ok(())),
         (404, &[("last-modified", ELEVEN)], Ok(())),
@@ -44,11 +44,11 @@ fn answers_rfc9111_3() {
         (206, &[FRESH], Err(NotStored::Status)),
         (304, &[FRESH], Err(NotStored::Status)),
         (999, &[FRESH], Err(NotStored::Status)),
-        // 4.1
+        // These cases cover `Vary` (RFC 9111 4.1).
         (200, &[FRESH, ("vary", "*")], Err(NotStored::Varies)),
         (200, &[FRESH, ("vary", "accept, *")], Err(NotStored::Varies)),
         (200, &[FRESH, ("vary", "accept")], Ok(())),
-        // 7.3
+        // These cases cover `Set-Cookie` (RFC 9111 7.3).
         (200, &[FRESH, ("set-cookie", "a=b")], Err(NotStored::Cookie)),
         (200, &[("cache-control", "public, max-age=60"), ("set-cookie", "a=b")], Ok(())),
     ] {
@@ -62,7 +62,7 @@ fn requests_rfc9111_3() {
     for (request, control, stored) in [
         (&[("cache-control", "no-store")], fresh, Err(NotStored::RequestNoStore)),
         (&[("cache-control", "no-cache")], fresh, Ok(())),
-        // 3.5
+        // Requests with credentials need a response that explicitly allows sharing (RFC 9111 3.5).
         (&[("authorization", "Basic eA==")], fresh, Err(NotStored::Authorized)),
         (&[("authorization", "Basic eA==")], "max-age=60, public", Ok(())),
         (&[("authorization", "Basic eA==")], "s-maxage=60", Ok(())),
