@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_to_cdns_only_makes_less_reusable() {
+    fn cdn_cache_control_restricts_but_never_extends_caching() {
         for (pairs, seconds) in [
             (&[("cdn-cache-control", "max-age=60")][..], 60),
             (&[("cache-control", "max-age=600"), ("cdn-cache-control", "max-age=60")], 60),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn initial_ages_rfc9111_4_2_3() {
+    fn initial_age_accounts_for_date_age_and_delay_rfc9111_4_2_3() {
         for (pairs, way_ms, late_s, age) in [
             (&[("date", NOON)][..], 0, 0, 0),
             // A `Date` in the past gives the response an `apparent_age`.
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn lifetimes_rfc9111_4_2_1() {
+    fn explicit_lifetime_takes_precedence_over_heuristic_rfc9111_4_2_1() {
         const ONE: &str = "Mon, 02 Jan 2023 13:00:00 GMT";
         const ELEVEN: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
         const TEN_YEARS_AGO: &str = "Wed, 02 Jan 2013 12:00:00 GMT";
@@ -190,7 +190,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn nothing_is_older_than_can_be_said(age in "[0-9,-]{0,25}", asked in proptest::num::u64::ANY, answered in proptest::num::u64::ANY, now in proptest::num::u64::ANY) {
+        fn age_is_monotonic_and_capped_for_any_input(age in "[0-9,-]{0,25}", asked in proptest::num::u64::ANY, answered in proptest::num::u64::ANY, now in proptest::num::u64::ANY) {
             let mut head = fields(&[("date", NOON)]);
             head.extend(http::HeaderValue::from_str(&age).ok().map(|v| (AGE, v)));
             let exchange = Exchange { asked_at: Timestamp(asked), answered_at: Timestamp(answered) };

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_known_to_poison_is_not_shared() {
+    fn request_with_cache_poisoning_header_is_not_shared() {
         let browser = fields(&[
             ("host", "example.org"),
             ("accept-encoding", "gzip"),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_known_by_the_name_of_their_field() {
+    fn credential_headers_are_recognised_by_name() {
         let personal = |name: &'static str| tells_who_asks(&HeaderName::from_static(name));
         for name in ["authorization", "cookie", "private-token", "job-token", "x-jfrog-art-api", "x-api-key"] {
             assert!(personal(name), "{name}");
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn less_than_the_whole() {
+    fn partial_and_conditional_requests_are_detected() {
         for (pairs, less) in [
             (&[][..], false),
             (&[("range", "bytes=0-")], false),

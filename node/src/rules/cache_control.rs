@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn directives_as_they_are_written() {
+    fn directive_parsing_ignores_case_and_respects_quotes() {
         assert!(of(&[]).0.is_empty());
         assert!(of(&["", " , ,"]).0.is_empty());
         assert!(of(&["No-Store"]).has("no-store"));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn no_byte_hides_a_directive() {
+    fn non_ascii_bytes_do_not_hide_no_store() {
         for line in [&b"no-store, x=\"\xe9\""[..], b"x=\"\xc3\", no-store", b"\xff, no-store", b"x=\xe9,no-store"] {
             let mut fields = HeaderMap::new();
             fields.insert(CACHE_CONTROL, HeaderValue::from_bytes(line).unwrap());
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn seconds_rfc9111_1_2_2() {
+    fn invalid_seconds_are_zero_and_overflow_is_capped_rfc9111_1_2_2() {
         for (line, seconds) in [
             ("max-age=600", Some(600)),
             ("MAX-AGE=\"600\"", Some(600)),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn names_in_arguments() {
+    fn qualified_directive_yields_its_header_names() {
         let names = |line| of(&[line]).field_names("private").map(|n| n.to_string()).collect::<Vec<_>>();
         assert_eq!(names("private=\"Set-Cookie, x-user\""), ["set-cookie", "x-user"]);
         assert_eq!(names("private=x-user, public"), ["x-user"]);
@@ -224,7 +224,7 @@ mod tests {
         }
 
         #[test]
-        fn without_quotes_members_are_a_split(line in "[a-z,= ]{0,40}") {
+        fn unquoted_list_splits_at_every_comma(line in "[a-z,= ]{0,40}") {
             let plain: Vec<_> = line.split(',').map(str::trim).filter(|m| !m.is_empty()).collect();
             proptest::prop_assert_eq!(members(&line).collect::<Vec<_>>(), plain);
         }

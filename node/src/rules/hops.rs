@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn circles_are_seen_by_either_field() {
+    fn loop_is_detected_by_via_or_cdn_loop() {
         let long = vec!["1.1 a"; 33].join(", ");
         for (lines, reason) in [
             (&[("via", "1.1 squid (squid/5.7), 1.1 lab1 (imirror)")][..], "this node, lab1,"),
@@ -157,12 +157,12 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_begins_with_a_digit_is_a_string() {
+    fn cache_name_starting_with_digit_is_quoted() {
         assert_eq!((&*named("lab1"), &*named("7lab")), ("lab1", "\"7lab\""));
     }
 
     #[test]
-    fn others_of_the_same_name_are_no_circle() {
+    fn unrelated_proxy_with_similar_name_is_not_a_loop() {
         for lines in [
             &[][..],
             &[("via", "1.1 lab1, 1.1 lab1 (squid)")],
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_signs_it_knows_again() {
+    fn forwarded_request_is_rejected_when_it_returns_to_the_site() {
         let ours = Hops::new("lab1", "b1946ac92492d234").unwrap();
         let mut fields = HeaderMap::new();
         for hop in ["1.1 a", "1.1 b (c), 1.1 d"] {

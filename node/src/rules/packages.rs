@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rows_before_upstream_is_asked() {
+    fn cache_decision_follows_class_policy_and_request() {
         let none = Demand::default();
         let insist = Demand { revalidate: true, ..none };
         let only = Demand { only_if_cached: true, ..none };
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_stored() {
+    fn private_encoded_and_error_responses_are_not_cached() {
         let url = |path: &str| Url::parse(&format!("http://example.org/{path}")).unwrap();
         let ok = |pairs: &[_]| storable(&url("a.deb"), StatusCode::OK, &fields(pairs));
         assert_eq!(ok(&[]), Ok(()));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_what_its_bytes_say() {
+    fn web_page_is_detected_by_content_despite_content_type() {
         let html = ["text/html; charset=utf-8", "TEXT/HTML", "text/html ;x", "Application/XHTML+xml;q"];
         for kind in html.into_iter().chain(["application/octet-stream", "text/html5-package"]) {
             let fields = fields(&[("content-type", kind)]);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_304_updates_what_it_names() {
+    fn not_modified_updates_headers_except_date_and_content_type() {
         let came = ("date", "Mon, 02 Jan 2023 03:04:05 GMT");
         let answer = fields(&[("etag", "\"a\""), ("content-type", "x/y"), ("set-cookie", "a=b"), ("x", "1")]);
         let came_at = Timestamp::from_system_time(httpdate::parse_http_date(came.1).unwrap());

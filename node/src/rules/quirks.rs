@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_folder_above_is_tried() {
+    fn parent_directories_are_tried_nearest_first() {
         let places = |mirror: &str| {
             let mirror = Url::parse(mirror).unwrap();
             places_above(&mirror, "/pool/a.rpm").map(|url| url.path().to_owned()).collect::<Vec<_>>()

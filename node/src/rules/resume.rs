@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_date_is_strong_when_it_was_old() {
+    fn last_modified_is_strong_only_if_a_minute_old() {
         let strong = |tag: &'static str, modified: &'static str, sent: Option<&'static str>| {
             let mut head = fields(&[("etag", tag), ("last-modified", modified)]);
             head.extend(sent.map(|sent| (DATE, HeaderValue::from_static(sent))));

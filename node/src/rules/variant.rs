@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_rfc9110_12_5_5() {
+    fn vary_yields_sorted_names_or_none_if_unusable_rfc9110_12_5_5() {
         let names =
             |pairs| names(&fields(pairs)).map(|n| n.iter().map(|n| n.to_string()).collect::<Vec<_>>().join(" "));
         for (pairs, expected) in [
@@ -179,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_coded_varies_by_coding() {
+    fn encoded_response_varies_by_accept_encoding() {
         assert_eq!(names(&fields(&[("content-encoding", "gzip")])), Some(vec![ACCEPT_ENCODING]));
         assert_eq!(names(&fields(&[("content-encoding", "identity")])), Some(vec![]));
         assert_eq!(names(&fields(&[("content-encoding", "gzip"), ("vary", "*")])), None);
     }
 
     #[test]
-    fn selections_rfc9111_4_1() {
+    fn equivalent_request_headers_select_the_same_variant_rfc9111_4_1() {
         let varies = varying(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         let key = |pairs| varies.key(&url(), &fields(pairs));
         for (a, b, same) in [
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_read_as_it_was_written_and_no_answer_is_a_list() {
+    fn variants_record_round_trips_and_differs_from_a_response() {
         let mut list = varying(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         for coding in ["gzip", "br"] {
             let request = fields(&[("accept-encoding", coding)]);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn variants_are_bounded_and_the_oldest_goes() {
+    fn too_many_variants_evict_the_oldest() {
         let mut list = None;
         let mut keys = Vec::new();
         for i in 0..=VARIANTS_MAX {
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn who_varies_by_more_has_new_keys() {
+    fn additional_vary_header_changes_all_keys() {
         let before = varying(&[ACCEPT_ENCODING]);
         let old = before.key(&url(), &HeaderMap::new());
         let more = [http::header::ACCEPT_LANGUAGE];
@@ -255,7 +255,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn other_languages_select_another_answer(a in "[a-z]{0,6}", b in "[a-z]{0,6}") {
+        fn different_languages_select_different_variants(a in "[a-z]{0,6}", b in "[a-z]{0,6}") {
             let list = varying(&[http::header::ACCEPT_LANGUAGE]);
             let key = |text: &str| {
                 let value = HeaderValue::from_str(text).unwrap();

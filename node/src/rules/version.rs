@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_that_are_none_tell_nothing() {
+    fn versions_are_distinguishable_only_by_etag_without_placeholder_date() {
         let tag = ("etag", "\"a\"");
         for (pairs, tells) in [
             (&[tag][..], true),

@@ -17,7 +17,7 @@ fn get(request: &[(&'static str, &'static str)], stored: &HeaderMap) -> Conditio
 }
 
 #[test]
-fn conditions_in_the_order_of_rfc9110_13_2_2() {
+fn preconditions_are_evaluated_in_the_order_of_rfc9110_13_2_2() {
     use Condition::*;
     let stored = fields(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
     for (request, condition) in [
@@ -61,14 +61,14 @@ fn conditions_in_the_order_of_rfc9110_13_2_2() {
 }
 
 #[test]
-fn a_comma_within_a_tag_separates_nothing() {
+fn comma_inside_etag_is_not_a_separator() {
     let stored = fields(&[("etag", "\"a,b\"")]);
     assert_eq!(get(&[("if-none-match", "\"x\", \"a,b\"")], &stored), Condition::NotModified);
     assert_eq!(get(&[("if-none-match", "\"a\", \"b\"")], &stored), Condition::Full);
 }
 
 #[test]
-fn a_backslash_within_a_tag_escapes_nothing() {
+fn backslash_inside_etag_is_not_an_escape() {
     let stored = fields(&[("etag", "\"a\\\"")]);
     assert_eq!(get(&[("if-none-match", "\"a\\\"")], &stored), Condition::NotModified);
     assert_eq!(get(&[("if-none-match", "\"x\\\", \"a\\\"")], &stored), Condition::NotModified);
@@ -76,7 +76,7 @@ fn a_backslash_within_a_tag_escapes_nothing() {
 }
 
 #[test]
-fn what_has_no_validators_has_no_conditions() {
+fn response_without_validators_matches_only_wildcard() {
     let stored = fields(&[]);
     assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), Condition::Full);
     assert_eq!(get(&[("if-none-match", "*")], &stored), Condition::NotModified);
@@ -87,7 +87,7 @@ fn what_has_no_validators_has_no_conditions() {
 }
 
 #[test]
-fn methods_and_statuses() {
+fn not_modified_requires_get_or_head_and_success_status() {
     let stored = fields(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
     let none_match = fields(&[("if-none-match", "\"a\"")]);
     let since = fields(&[("if-modified-since", MONDAY)]);
@@ -104,7 +104,7 @@ fn methods_and_statuses() {
 }
 
 #[test]
-fn ranges_rfc9110_13_1_5() {
+fn if_range_requires_strong_etag_or_exact_date_rfc9110_13_1_5() {
     let stored = fields(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
     let weak = fields(&[("etag", "W/\"a\""), ("last-modified", MONDAY)]);
     let dated = fields(&[("last-modified", MONDAY)]);
@@ -132,7 +132,7 @@ fn ranges_rfc9110_13_1_5() {
 
 proptest::proptest! {
     #[test]
-    fn no_condition_panics_and_a_foreign_tag_is_never_current(text in "[ -~]{0,40}") {
+    fn arbitrary_precondition_never_matches_unrelated_etag(text in "[ -~]{0,40}") {
         let stored = fields(&[("etag", "\"a-tag-that-no-text-hits-by-chance-because-it-is-long\"")]);
         for name in [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE] {
             let mut request = HeaderMap::new();
@@ -148,7 +148,7 @@ proptest::proptest! {
     }
 
     #[test]
-    fn a_tag_fits_itself(tag in "[!#-~]{0,20}") {
+    fn any_strong_etag_matches_itself(tag in "[!#-~]{0,20}") {
         let tag = HeaderValue::from_str(&format!("\"{tag}\"")).unwrap();
         let stored = HeaderMap::from_iter([(ETAG, tag.clone())]);
         let request = HeaderMap::from_iter([(IF_NONE_MATCH, tag.clone())]);

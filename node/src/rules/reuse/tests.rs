@@ -12,7 +12,7 @@ fn ask(request: &[(&'static str, &'static str)], stored: &[(&'static str, &'stat
 }
 
 #[test]
-fn answers_rfc9111_4_and_5_2_2() {
+fn response_is_reused_while_its_directives_allow_rfc9111_5_2_2() {
     for (stored, after, expected) in [
         (FRESH, 0, Reuse::Serve),
         (FRESH, 59, Reuse::Serve),
@@ -38,7 +38,7 @@ fn answers_rfc9111_4_and_5_2_2() {
 }
 
 #[test]
-fn requests_rfc9111_5_2_1() {
+fn request_directives_restrict_or_extend_reuse_rfc9111_5_2_1() {
     for (request, stored, after, expected) in [
         // These cases cover `no-cache` and `Pragma` (RFC 9111 5.2.1.4, 5.4).
         (&[("cache-control", "no-cache")][..], FRESH, 0, Reuse::Validate),
@@ -87,13 +87,13 @@ fn requests_rfc9111_5_2_1() {
 }
 
 #[test]
-fn nothing_stored() {
+fn cache_miss_fetches_unless_only_if_cached() {
     assert_eq!(reuse(&fields(&[]), None, THEN), Reuse::Fetch);
     assert_eq!(reuse(&fields(&[("cache-control", "only-if-cached")]), None, THEN), Reuse::NotCached);
 }
 
 #[test]
-fn failures_rfc9111_4_2_4_and_rfc5861() {
+fn failed_revalidation_serves_stale_only_when_permitted() {
     const WEEK: u64 = 7 * 24 * 3600;
     let down = Failure::Unreachable;
     let status = |status| Failure::Status(StatusCode::from_u16(status).unwrap());
@@ -127,7 +127,7 @@ fn failures_rfc9111_4_2_4_and_rfc5861() {
 proptest::proptest! {
     /// A response that requires revalidation is never served stale, whatever the request's directives are.
     #[test]
-    fn never_stale_against_its_will(
+    fn must_revalidate_response_is_never_served_stale(
         wish in "(max-stale(=[0-9]{1,12})?|max-age=[0-9]{1,12}|min-fresh=[0-9]{1,12}|only-if-cached|stale-if-error=9|, ){0,6}",
         forbids in "must-revalidate|proxy-revalidate|s-maxage=60",
         after in 60u64..1_000_000,

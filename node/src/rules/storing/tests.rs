@@ -12,7 +12,7 @@ fn answer(status: u16, pairs: &[(&'static str, &'static str)]) -> Result<(), Not
 }
 
 #[test]
-fn answers_rfc9111_3() {
+fn response_is_cached_only_if_status_and_headers_permit_rfc9111_3() {
     const FRESH: (&str, &str) = ("cache-control", "max-age=60");
     for (status, pairs, stored) in [
         (200, &[FRESH][..], Ok(())),
@@ -57,7 +57,7 @@ fn answers_rfc9111_3() {
 }
 
 #[test]
-fn requests_rfc9111_3() {
+fn request_no_store_or_credentials_restrict_caching_rfc9111_3() {
     let fresh = "max-age=60";
     for (request, control, stored) in [
         (&[("cache-control", "no-store")], fresh, Err(NotStored::RequestNoStore)),
@@ -77,7 +77,7 @@ fn requests_rfc9111_3() {
 }
 
 #[test]
-fn who_may_share_what_is_stored_rfc9111_3_5() {
+fn request_with_credentials_gets_only_shareable_responses_rfc9111_3_5() {
     for (request, stored, shared) in [
         (&[][..], &[][..], true),
         (&[("authorization", "Basic eA==")], &[("cache-control", "max-age=60")], false),
@@ -93,7 +93,7 @@ fn who_may_share_what_is_stored_rfc9111_3_5() {
 }
 
 #[test]
-fn what_is_kept_rfc9111_3_1() {
+fn client_specific_headers_are_not_cached_rfc9111_3_1() {
     let kept = kept_fields(
         &fields(&[
             ("cache-control", "max-age=60, private=\"x-user\", no-cache=\"x-once\""),
@@ -123,14 +123,14 @@ fn what_is_kept_rfc9111_3_1() {
 }
 
 #[test]
-fn what_has_no_date_is_dated_rfc9110_6_6_1() {
+fn missing_date_is_set_to_arrival_time_rfc9110_6_6_1() {
     let expected = fields(&[("date", NOON), ("age", "0")]);
     assert_eq!(kept_fields(&fields(&[]), AT_ONCE), expected);
     assert_eq!(kept_fields(&fields(&[("date", "today")]), AT_ONCE), expected);
 }
 
 #[test]
-fn a_304_updates_the_head_but_not_what_describes_the_bytes_rfc9111_3_2() {
+fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
     let stored = fields(&[
         ("etag", "\"a\""),
         ("content-encoding", "gzip"),
@@ -161,7 +161,7 @@ fn a_304_updates_the_head_but_not_what_describes_the_bytes_rfc9111_3_2() {
 
 proptest::proptest! {
     #[test]
-    fn no_secret_is_kept(line in "[a-z=\", -]{0,40}", value in "[a-z0-9]{1,8}") {
+    fn set_cookie_is_never_cached(line in "[a-z=\", -]{0,40}", value in "[a-z0-9]{1,8}") {
         let mut head = fields(&[("set-cookie", "a=b")]);
         head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
         head.extend(HeaderValue::from_str(&value).ok().map(|v| (AGE, v)));
@@ -171,7 +171,7 @@ proptest::proptest! {
     }
 
     #[test]
-    fn nothing_is_stored_against_its_will(
+    fn no_store_or_private_response_is_never_cached(
         line in "(max-age=9|public|s-maxage=9|must-revalidate|x=\"y\")(, ?etag){0,2}, ?(no-store|private)(, ?public)?",
     ) {
         let mut head = fields(&[("etag", "\"a\"")]);
@@ -189,7 +189,7 @@ fn resolve(base: &Url, reference: &str) -> Option<Url> {
 }
 
 #[test]
-fn what_goes_rfc9111_4_4() {
+fn successful_unsafe_request_invalidates_same_origin_urls_rfc9111_4_4() {
     const A: &str = "http://example.org/a";
     for (method, status, pairs, gone) in [
         ("POST", 200, &[][..], &[A][..]),
