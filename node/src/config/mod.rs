@@ -68,7 +68,7 @@ section! {
     /// Settings for joining a site, which is a cluster of nodes that share a token.
     pub struct Site in "site." {
         /// The secret that nodes of one site share. "imirror join" is the easier way to set it.
-        // `load` reads it: a node must not run with a token that cannot be read, but other verbs may.
+        // `load` parses the token separately, because an invalid one must stop the node but not the other subcommands.
         token: Option<Token> = unset like "im1...", |_| Ok(None);
         /// A file with the token, readable only by the user imirror.
         token_file: Option<PathBuf> = unset like "/etc/imirror/token", |_| Ok(None);
@@ -159,7 +159,7 @@ section! {
         interval: Duration = "1h",
             |key| key.text(units::some_duration, "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
         /// Only at these hours of the local day (default: at any hour). An end before the start passes midnight.
-        // In minutes of the day.
+        // The start and the end are stored as minutes since midnight.
         window: Option<(u16, u16)> = unset like "01:00-06:00",
             |key| key.optional(units::day_window, "two times of the day such as \"01:00-06:00\"");
         /// Limit for such downloads; "0" is no limit.
@@ -218,7 +218,7 @@ section! {
     /// A named repository, which the node serves at `http://NODE:3142/NAME/`.
     pub struct Repo in "" {
         /// Base URLs of its mirrors, tried in this order. A download that breaks off resumes at the next one.
-        // Without a slash at the end; empty when a metalink names the mirrors.
+        // The URLs are stored without a trailing slash. The list is empty if `metalink` supplies the mirrors.
         upstreams: Vec<String> = unset like ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"],
             |key| key.each(
                 units::base_url,
