@@ -100,7 +100,7 @@ fn nothing_stands_in_the_recipes_that_no_test_runs() {
         "Build the packages",
         "Publish a release",
         "Debian, Ubuntu",
-        "Fedora, openSUSE and their kin",
+        "Fedora, openSUSE and derivatives",
         "A second node",
         "Settings",
         "A restart that refuses nobody",

@@ -151,7 +151,7 @@ pub(super) fn debian() -> Family {
 }
 
 fn fedora() -> Family {
-    let [install, start, remove, folders, user] = recipe("Fedora, openSUSE and their kin");
+    let [install, start, remove, folders, user] = recipe("Fedora, openSUSE and derivatives");
     Family {
         kind: "rpm",
         // One package stands for all of this machine's, and provides the libraries that the program is linked with.
