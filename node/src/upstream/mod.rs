@@ -40,7 +40,7 @@ pub use connect::Hop;
 pub use destination::Own;
 pub use exchange::OutBody;
 pub use fields::{introduction, strip_hop_by_hop};
-pub use redirect::resolve;
+pub use redirect::{resolve, same_server};
 pub use registries::registry;
 pub use stream::Stream;
 
@@ -246,7 +246,7 @@ impl Upstreams {
             if seen.contains(&target) || seen.len() > redirect::REDIRECTS_MAX {
                 return Err(Fault::new(Cause::RedirectLoop { host }));
             }
-            if !redirect::same_server(&request.url, &target) {
+            if !same_server(&request.url, &target) {
                 fields::keep_only_safe(&mut request.fields);
             }
             redirect = redirect::read(answer).await;

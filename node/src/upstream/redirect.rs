@@ -18,7 +18,7 @@ pub(super) fn is_redirect(status: http::StatusCode) -> bool {
 }
 
 /// Do both URLs lead to the same server, so that everything said to one may be said to the other?
-pub(super) fn same_server(a: &Url, b: &Url) -> bool {
+pub fn same_server(a: &Url, b: &Url) -> bool {
     a.is_https() == b.is_https() && a.authority() == b.authority()
 }
 

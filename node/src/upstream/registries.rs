@@ -2,7 +2,8 @@
 //! until it expires, and shows it to that registry alone: where a blob is redirected to it is not sent.
 //!
 //! They count who gets a manifest by its address, which all nodes share, and answer 429 when that was too often. Until the time that they name is
-//! over no node of the site asks them for another one.
+//! over no node of the site asks them for another one. Some registries limit requests for less than a second and name
+//! no time, so such a request is retried once, and the pause grows only while the 429 responses continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use http::{HeaderMap, Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use serde::Deserialize;
 
@@ -19,12 +21,19 @@ use super::records::{About, Name, ServerState};
 use super::{Answer, Patience, Request, Upstreams, redirect};
 use crate::content::{KeyHash, Url};
 use crate::family::{InRegistry, Kind};
-use crate::fault::Fault;
+use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
 const SERVERS_MAX: usize = 256;
 
-const TOKENS_MAX: usize = 4096;
+/// Memory for all cached tokens, in bytes.
+const TOKEN_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// Every token counts as at least this many bytes, which also limits the number of tokens.
+const TOKEN_BYTES_MIN: u64 = 4096;
+
+/// Timeout for obtaining a token, including its body. It is shorter than the 30 seconds after which clients give up.
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Longest answer of a token server that is read, in bytes.
 const ANSWER_MAX: usize = 256 * 1024;
@@ -32,8 +41,11 @@ const ANSWER_MAX: usize = 256 * 1024;
 /// A token lives so long where its server does not say how long.
 const LIFETIME: Duration = Duration::from_secs(60);
 
-/// A registry that has had enough and names no time is left alone for so long.
-const LIMITED: Duration = Duration::from_secs(60);
+/// Delay before a request is retried after a 429 that names no longer time.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Longest pause after repeated 429 responses that name no time.
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Longest time that is believed: the largest of them counts in such steps.
 const LIMITED_MAX: Duration = Duration::from_secs(6 * 3600);
@@ -46,7 +58,18 @@ const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vn
 pub(super) struct Tokens {
     /// Of registries that have wanted one.
     servers: Cache<String, Arc<TokenServer>>,
-    tokens: Cache<Scope, Arc<RegistryToken>>,
+    tokens: Cache<Scope, Arc<RegistryToken>, TokenBytes>,
+    /// The last pause of each registry that has responded only with 429 since then.
+    backoffs: Cache<String, Duration>,
+}
+
+#[derive(Clone)]
+struct TokenBytes;
+
+impl Weighter<Scope, Arc<RegistryToken>> for TokenBytes {
+    fn weight(&self, scope: &Scope, token: &Arc<RegistryToken>) -> u64 {
+        TOKEN_BYTES_MIN.max((scope.registry.len() + scope.repository.len() + token.bearer.len()) as u64)
+    }
 }
 
 /// The scope of a token.
@@ -80,7 +103,17 @@ struct Given {
 
 impl Default for Tokens {
     fn default() -> Self {
-        Self { servers: Cache::new(SERVERS_MAX), tokens: Cache::new(TOKENS_MAX) }
+        let tokens = Cache::with_weighter((TOKEN_BYTES_MAX / TOKEN_BYTES_MIN) as usize, TOKEN_BYTES_MAX, TokenBytes);
+        Self { servers: Cache::new(SERVERS_MAX), tokens, backoffs: Cache::new(SERVERS_MAX) }
+    }
+}
+
+impl Tokens {
+    /// Returns the pause after another 429 that names no time: twice the previous pause, up to `BACKOFF_MAX`.
+    fn next_backoff(&self, registry: String) -> Duration {
+        let pause = (self.backoffs.get(&registry).unwrap_or(RETRY_DELAY) * 2).min(BACKOFF_MAX);
+        self.backoffs.insert(registry, pause);
+        pause
     }
 }
 
@@ -128,9 +161,25 @@ impl Upstreams {
             return Err(fault);
         }
         request.fields.extend(token.map(|token| (AUTHORIZATION, token.bearer.clone())));
-        let answer = self.send_in_turn(request).await?;
-        if is_counted && answer.status == StatusCode::TOO_MANY_REQUESTS {
-            let time = retry_after(&answer.fields, self.0.clock.now(), LIMITED_MAX).unwrap_or(LIMITED);
+        let named_time = |answer: &Answer| retry_after(&answer.fields, self.0.clock.now(), LIMITED_MAX);
+        let is_limited = |answer: &Answer| answer.status == StatusCode::TOO_MANY_REQUESTS;
+        let mut answer = self.send_in_turn(request.again()).await?;
+        if is_limited(&answer) && named_time(&answer).is_none_or(|time| time <= RETRY_DELAY) {
+            // Release the connection during the delay.
+            drop(answer);
+            tokio::time::sleep(RETRY_DELAY).await;
+            answer = self.send_in_turn(request).await?;
+        }
+        if !is_counted {
+            return Ok(answer);
+        }
+        if !is_limited(&answer) {
+            self.0.tokens.backoffs.remove(&host_of(&url));
+            return Ok(answer);
+        }
+        // Concurrent requests that are refused together start only one pause.
+        let backoff = || self.left_alone(&url).is_zero().then(|| self.0.tokens.next_backoff(host_of(&url)));
+        if let Some(time) = named_time(&answer).or_else(backoff) {
             let (registry, seconds) = (url.host(), time.as_secs());
             tracing::warn!(registry, seconds, "it has had enough of this site's requests for images");
             self.leave_alone(&url, time);
@@ -170,7 +219,8 @@ impl Upstreams {
                 _ => Err(Some(Fault::status(answer.url.host(), answer.status, &answer.fields))),
             }
         };
-        match tokens.get_or_insert_async(scope, ask).await {
+        let token = tokio::time::timeout(TOKEN_TIMEOUT, tokens.get_or_insert_async(scope, ask)).await;
+        match token.map_err(|_| Fault::new(Cause::TooSlow { host: server.realm.host().into() }))? {
             Ok(token) => Ok(Some(token)),
             Err(None) => Ok(None),
             Err(Some(fault)) => Err(fault),
@@ -292,6 +342,25 @@ mod tests {
         ] {
             assert_eq!(url_for(none), None, "{none}");
         }
+    }
+
+    #[test]
+    fn large_tokens_stay_within_the_memory_limit() {
+        let tokens = Tokens::default().tokens;
+        let bearer = HeaderValue::try_from("x".repeat(200 * 1024)).unwrap();
+        for number in 0..1000 {
+            let scope = Scope { registry: "example.org".into(), repository: number.to_string() };
+            tokens.insert(scope, Arc::new(RegistryToken { bearer: bearer.clone(), expires: Timestamp(0) }));
+        }
+        assert!((tokens.len() * bearer.len()) as u64 <= TOKEN_BYTES_MAX, "{} tokens", tokens.len());
+    }
+
+    #[test]
+    fn repeated_429_doubles_the_pause_up_to_a_minute() {
+        let tokens = Tokens::default();
+        let pauses = [(); 7].map(|()| tokens.next_backoff("a.example.org".into()).as_secs());
+        assert_eq!(pauses, [2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!(tokens.next_backoff("b.example.org".into()).as_secs(), 2);
     }
 
     #[test]

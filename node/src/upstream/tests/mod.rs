@@ -6,6 +6,7 @@ mod health;
 mod parent;
 mod redirects;
 mod tls;
+mod tokens;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
