@@ -14,6 +14,7 @@ use super::peers::Permission;
 use super::request::for_one;
 use super::{Fetch, Fetched, Fetcher, Flaw, Holder, NewDownload, NextRoot, SmallAnswer, Source};
 use crate::content::Url;
+use crate::family::InRegistry;
 use crate::fault::{Fault, Whose};
 use crate::repository::root;
 use crate::repository::signature::Signature;
@@ -90,6 +91,11 @@ impl Fetcher {
                     true => survey.failed(Fault::malformed(source.authority(), "a web page instead of the file")),
                     false => drop(survey.page.get_or_insert(Box::new(received.answer))),
                 }
+                None
+            }
+            StatusCode::OK if is_too_long(fetch, answer) => {
+                let detail = format!("a manifest of more than {} bytes", InRegistry::MANIFEST_MAX);
+                survey.failed(Fault::malformed(source.authority(), detail));
                 None
             }
             // Bytes of another length cannot be what is meant; they need not come to be compared.
@@ -288,6 +294,12 @@ async fn is_page(fetch: &Fetch, answer: &mut Answer) -> bool {
         // Readers that go on are told the reason.
         Err(_) => false,
     }
+}
+
+/// Returns whether the response announces more bytes than a client would be served. Downloading it would only evict
+/// other objects.
+fn is_too_long(fetch: &Fetch, answer: &Answer) -> bool {
+    InRegistry::at(fetch.url.path()).zip(answer.body.length()).is_some_and(|(path, length)| path.is_too_long(length))
 }
 
 async fn is_stored(store: &Store, url: Option<Url>) -> bool {

@@ -57,10 +57,19 @@ impl Reader {
 
     /// The next bytes of the range, at most `range.end - range.start`; `None` at the end of the content.
     pub async fn next(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+        self.next_bytes(range, false).await
+    }
+
+    /// Like `next`, for a caller that reads the bytes itself instead of passing them to `sendfile`.
+    pub async fn next_in_memory(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+        self.next_bytes(range, true).await
+    }
+
+    async fn next_bytes(&mut self, range: Range<u64>, is_to_be_touched: bool) -> Result<Option<Bytes>, Fault> {
         // It only goes forward. A client may ask for ranges in any order.
         self.detour.take_if(|detour| range.start < detour.at);
         if self.detour.is_none() {
-            match arrived(&self.download, range.clone(), false).await {
+            match arrived(&self.download, range.clone(), is_to_be_touched).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(fault) if could_not_be_kept(&fault) => {
                     self.detour = Some(match by_peer(&self.download, range.start).await {

@@ -5,6 +5,7 @@
 //! Knows no connection and no socket: the server brings a request and takes a reply.
 
 mod by_path;
+mod derived;
 mod elsewhere;
 mod operator;
 mod pass;
@@ -15,6 +16,7 @@ mod select;
 mod shared;
 mod shortcut;
 pub mod target;
+mod whole;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use http::{HeaderMap, Method, StatusCode};
 use quick_cache::sync::Cache;
 
 pub use crate::snapshots::Caller;
+pub(crate) use derived::DerivedEntry;
 pub use range::{Segment, Segments};
 pub use reply::{Content, Reply, Stored};
 pub use shortcut::{AtOnce, Line, LineRef, Shortcut};

@@ -9,7 +9,7 @@ use imirror_protocol::Key;
 use imirror_protocol::message::{self, BELOW_MAX, What};
 use imirror_protocol::wire::{Few, FewBytes};
 
-use super::Proxy;
+use super::{DerivedEntry, Proxy};
 use crate::config;
 use crate::content::{Digest, Url};
 use crate::family::{Wanted, classify};
@@ -82,11 +82,14 @@ impl Proxy {
         Ok(Purged { forgotten: here + others.objects, here, nodes, unanswered })
     }
 
-    /// The URL's key and its content's, by what is stored here or the repository says.
+    /// Returns the keys of a URL, of the entries derived from it, and of its content as far as the cache or the
+    /// repository's metadata identifies that.
     pub(super) async fn names_of(&self, url: &Url) -> Result<What, Fault> {
+        let derived = DerivedEntry::all_for(url).iter().filter_map(|entry| entry.name(url).ok());
+        let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
         let url = self.options.repos.resolve(url).key;
         let promised = self.snapshots.wanted(&url, &classify(&url), None).await;
-        let mut keys = BTreeSet::from([url.key_hash(), promised.key(&url)]);
+        keys.extend([url.key_hash(), promised.key(&url)]);
         keys.extend(self.snapshots.signature_name(&url));
         if let Some(entry) = self.store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_key));

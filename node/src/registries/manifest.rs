@@ -1,34 +1,31 @@
 //! Manifests, by their digests. They are short, and a client that has begun with one counts on all that it names: so a manifest is here, and has been
 //! compared, before an answer begins.
 
-use bytes::{Bytes, BytesMut};
-use http::header::{
-    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE,
-    IF_UNMODIFIED_SINCE, RANGE,
-};
-use http::{HeaderValue, Method, StatusCode};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, StatusCode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use sha2::{Digest as _, Sha256, Sha512};
 
 use crate::content::{Algorithm, Digest};
+use crate::family::InRegistry;
 use crate::fault::{Cause, Fault};
-use crate::proxy::{Asked, Content, Proxy, Reply};
+use crate::proxy::{Asked, Proxy, Reply};
 
-/// Longest manifest, in bytes: as long as registries take.
-const LEN_MAX: usize = 4 * 1024 * 1024;
-
-/// The manifest with this digest, which the URL names.
+/// Returns the manifest with this digest, which the URL names. A damaged copy in the cache is replaced.
 pub(super) async fn get(proxy: &Proxy, asked: &Asked, digest: &Digest) -> Result<Reply, Fault> {
-    let mut whole = Asked { method: Method::GET, line: None, ..asked.clone() };
-    for name in [RANGE, IF_RANGE, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE] {
-        whole.fields.remove(name);
+    match read_and_verify(proxy, asked, digest).await {
+        Err(Fault { cause: Cause::Corrupt { .. }, .. }) => read_and_verify(proxy, asked, digest).await,
+        reply => reply,
     }
-    let mut reply = proxy.answer(whole, None).await;
+}
+
+async fn read_and_verify(proxy: &Proxy, asked: &Asked, digest: &Digest) -> Result<Reply, Fault> {
+    let mut reply = proxy.answer(asked.for_whole_content(), None).await;
     if reply.status != StatusCode::OK {
         return Ok(reply);
     }
-    let bytes = read(std::mem::replace(&mut reply.content, Content::Empty)).await?;
+    let bytes = proxy.buffer(&mut reply, InRegistry::MANIFEST_MAX).await?;
     let got = digest_of(digest.algorithm(), &bytes);
     if got.as_ref() != Some(digest) {
         let (host, expected) = (asked.url.host().into(), digest.to_string().into());
@@ -39,31 +36,7 @@ pub(super) async fn get(proxy: &Proxy, asked: &Asked, digest: &Digest) -> Result
     if let Some(kind) = kind_of(&bytes) {
         reply.fields.insert(CONTENT_TYPE, kind);
     }
-    reply.fields.remove(ACCEPT_RANGES);
-    reply.fields.insert(CONTENT_LENGTH, bytes.len().into());
-    reply.content = Content::Text(bytes);
     Ok(reply)
-}
-
-async fn read(mut content: Content) -> Result<Bytes, Fault> {
-    let mut all = BytesMut::new();
-    loop {
-        let at = all.len() as u64;
-        let next = match &mut content {
-            Content::Text(text) => return Ok(std::mem::take(text)),
-            Content::Stored(stored, _) if at < stored.blob.len() => {
-                Some(stored.blob.bytes(at..stored.blob.len()).await?)
-            }
-            Content::Stored(..) | Content::Empty | Content::Live(_) => None,
-            Content::Growing(reader, _) => reader.arrived(at..u64::MAX).await?,
-            Content::Passed(body) => body.chunk().await?,
-        };
-        let Some(next) = next else { return Ok(all.freeze()) };
-        if all.len() + next.len() > LEN_MAX {
-            return Err(Fault::new(Cause::Limit { detail: format!("a manifest of more than {LEN_MAX} bytes").into() }));
-        }
-        all.extend_from_slice(&next);
-    }
 }
 
 fn digest_of(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {

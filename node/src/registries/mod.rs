@@ -1,9 +1,11 @@
 //! A mirror of all registries of container images, below `/v2/`. Manifests and blobs are named by their digests: whatever a registry calls them,
 //! they are one object, which [`Proxy`] gets and keeps as it does packages. Only what a tag names is asked for each time (`tags.rs`).
 //!
-//! Any failure is 404 to the client, with the reason as text: all clients then go on at the registry itself, with the password that they
-//! may have for it. Some do not after another status, and none does after an answer that breaks off.
+//! A failure is reported as 404, with the reason as text. Clients then fall back to the registry itself, with their own
+//! credentials; some do not after any other status, and none does after an interrupted response. The exception is a 429
+//! for a blob, which is passed on: podman falls back only for the first manifest of a pull, but retries after a 429.
 
+mod lists;
 mod manifest;
 mod name;
 mod passed;
@@ -11,13 +13,13 @@ mod tags;
 
 use std::cmp::Ordering;
 
-use http::header::{ALLOW, CONTENT_TYPE, HeaderName};
+use http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 pub use name::Wanted;
 
 use crate::content::{Digest, Url};
-use crate::family::{InRegistry, Kind, classify};
+use crate::family::{InRegistry, Kind};
 use crate::proxy::{Asked, Content, Proxy, Reply};
 use crate::telemetry::Outcome;
 use crate::upstream::registry;
@@ -51,7 +53,7 @@ pub async fn answer(proxy: &Proxy, asked: Asked) -> Reply {
         (Kind::Manifest, Some(digest)) => manifest::get(proxy, &asked, digest).await,
         (Kind::Manifest, None) => tags::manifest(proxy, &asked).await,
         (Kind::Blob, _) => Ok(whole(proxy, &url, proxy.answer(asked, None).await)),
-        (Kind::List, _) => proxy.pass_own(&asked, &classify(&url).wanted()).await,
+        (Kind::List, _) => lists::get(proxy, &asked).await,
     };
     let mut reply = answered.unwrap_or_else(|fault| proxy.refuse(&fault, &url));
     if is_of_use(reply.status) {
@@ -59,7 +61,17 @@ pub async fn answer(proxy: &Proxy, asked: Asked) -> Reply {
         return reply;
     }
     share_limit(proxy, &url);
+    if kind == Kind::Blob && reply.status == StatusCode::TOO_MANY_REQUESTS {
+        return rate_limited(&url, &reply);
+    }
     absent(&url, reply)
+}
+
+/// Passes a registry's 429 on, with the time after which the client can retry.
+fn rate_limited(url: &Url, reply: &Reply) -> Reply {
+    let mut limited = refusal(reply.status, "TOOMANYREQUESTS", &format!("{} answered 429", url.authority()));
+    limited.fields.extend(reply.fields.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
+    limited
 }
 
 /// A body that only passes through is resumed like others.

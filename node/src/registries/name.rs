@@ -3,7 +3,7 @@
 use percent_encoding::percent_decode_str;
 
 use crate::content::Url;
-use crate::family::InRegistry;
+use crate::family::{InRegistry, Kind};
 
 /// Docker Hub, as its images name it and as clients reach it. In two parts: what it is called here is no place to fetch anything from.
 const HUB: [&str; 2] = [concat!("docker", ".io"), concat!("index.docker", ".io")];
@@ -19,37 +19,76 @@ pub enum Wanted {
 }
 
 impl Wanted {
-    /// Reads path and query. `?ns=REGISTRY` is how containerd and Docker say which registry is meant; podman and its kin are told to put it into the
-    /// path, before the repository. Without either it is Docker Hub, whose names cannot begin like the name of a host.
+    /// Parses a path and query. containerd and Docker name the registry with `?ns=REGISTRY`, which takes precedence.
+    /// podman is configured to put the registry into the path, before the repository. The default is Docker Hub, where
+    /// the first component of a name never looks like a host name.
     pub fn read(path_and_query: &str) -> Option<Self> {
         let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
         if matches!(path, "/v2" | "/v2/") {
             return Some(Self::Presence);
         }
-        InRegistry::at(path)?;
+        let kind = InRegistry::at(path)?.kind;
         let rest = path.strip_prefix("/v2/")?;
         let (first, below) = rest.split_once('/')?;
         let named = query.split('&').find_map(|parameter| parameter.strip_prefix("ns="));
-        let (registry, rest) = match named {
-            _ if first.contains(['.', ':']) => (first.into(), below),
-            Some(named) => (percent_decode_str(named).decode_utf8().ok()?, rest),
-            None => (HUB_SERVER.into(), rest),
+        let named = named.map(|named| percent_decode_str(named).decode_utf8()).transpose().ok()?;
+        let is_host = first.contains(['.', ':']);
+        let (registry, rest) = match named.as_deref().map(server_of) {
+            // containerd adds `ns` even if the path of its mirror already names the registry.
+            Some(registry) if is_host && registry == server_of(first) => (registry, below),
+            Some(registry) => (registry, rest),
+            None if is_host => (server_of(first), below),
+            None => (HUB_SERVER, rest),
         };
-        let registry = if HUB.contains(&&*registry) { HUB_SERVER } else { &*registry };
         // The official images have no owner in their names.
         let folder = if registry == HUB_SERVER && InRegistry::at(&format!("/v2/{rest}"))?.is_of_one_part() {
             "library/"
         } else {
             ""
         };
-        let url = Url::from_parts(true, registry, &format!("/v2/{folder}{rest}")).ok()?;
+        // Only lists have parameters, for paging and filtering.
+        let is_kept = |parameter: &&str| kind == Kind::List && !parameter.is_empty() && !parameter.starts_with("ns=");
+        let query = query.split('&').filter(is_kept).collect::<Vec<_>>().join("&");
+        let separator = if query.is_empty() { "" } else { "?" };
+        let url = Url::from_parts(true, registry, &format!("/v2/{folder}{rest}{separator}{query}")).ok()?;
         InRegistry::at(url.path()).is_some().then_some(Self::Content(url))
     }
+}
+
+/// Returns the host that serves a registry.
+fn server_of(registry: &str) -> &str {
+    if HUB.contains(&registry) { HUB_SERVER } else { registry }
+}
+
+/// Returns the path and query with which a client requests a registry's URL from a node, or `None` for any other URL.
+pub(super) fn at_node(url: &Url) -> Option<String> {
+    InRegistry::at(url.path()).filter(|_| url.is_https())?;
+    let separator = if url.query().is_some() { '&' } else { '?' };
+    Some(format!("{}{separator}ns={}", url.path_and_query(), url.authority()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn assert_reads(path: &str, url: &str) {
+        assert_eq!(Wanted::read(path), Some(Wanted::Content(Url::parse(url).unwrap())), "{path}");
+    }
+
+    #[test]
+    fn ns_parameter_takes_precedence_over_a_dot_in_the_path() {
+        let url = "https://example.org/v2/first.last/a/manifests/1";
+        assert_reads("/v2/first.last/a/manifests/1?ns=example.org", url);
+        assert_reads("/v2/example.org/first.last/a/manifests/1?ns=example.org", url);
+    }
+
+    #[test]
+    fn lists_keep_their_query_without_ns() {
+        let url = "https://example.org/v2/a/tags/list?n=2&last=b";
+        assert_reads("/v2/a/tags/list?n=2&ns=example.org&last=b", url);
+        assert_reads("/v2/example.org/a/tags/list?n=2&last=b", url);
+        assert_reads(&at_node(&Url::parse(url).unwrap()).unwrap(), url);
+    }
 
     #[test]
     fn every_client_says_it_its_own_way() {
@@ -66,7 +105,7 @@ mod tests {
             ("/v2/lab/a/tags/list?ns=127.0.0.1%3A5000".into(), "https://127.0.0.1:5000/v2/lab/a/tags/list"),
             ("/v2/127.0.0.1:5000/a/tags/list".into(), "https://127.0.0.1:5000/v2/a/tags/list"),
         ] {
-            assert_eq!(Wanted::read(&path), Some(Wanted::Content(Url::parse(url).unwrap())), "{path}");
+            assert_reads(&path, url);
         }
         assert_eq!(Wanted::read("/v2/"), Some(Wanted::Presence));
         for none in [

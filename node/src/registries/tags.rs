@@ -10,12 +10,13 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::{DIGEST, manifest, named};
 use crate::content::{Digest, Url};
-use crate::family::{Class, Wanted, Which, classify};
+use crate::family::{Class, InRegistry, Wanted, Which, classify};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{Fetch, own_fields};
-use crate::proxy::{Asked, Content, Proxy, Reply};
+use crate::proxy::{Asked, Content, DerivedEntry, Proxy, Reply};
 use crate::repository::Named;
-use crate::store::Entry;
+use crate::store::{Entry, Head};
+use crate::telemetry::Outcome;
 use crate::upstream::{Answer, Request};
 
 /// A client that can be given the tag's last manifest waits no longer for the registry.
@@ -45,12 +46,12 @@ pub(super) async fn manifest(proxy: &Proxy, asked: &Asked) -> Result<Reply, Faul
             let status = |answer: Answer| Fault::status(asked.url.host(), answer.status, &answer.fields);
             let fault = silent.map_or_else(|fault| fault, status);
             let known = match known {
-                Some(known) => Some(known),
-                None => last.find_at_peers(proxy).await,
+                Some(entry) => Some((entry.head.clone(), entry.digest.clone())),
+                None => last.find_at_peers(proxy, asked).await,
             };
-            let known = known.filter(|known| is_accepted(&asked.fields, known));
+            let known = known.filter(|(head, _)| is_accepted(&asked.fields, head));
             tracing::debug!(url = %asked.url, %fault, "the tag may have moved since");
-            known.and_then(|known| known.digest.clone()).ok_or(fault)?
+            known.and_then(|(_, digest)| digest).ok_or(fault)?
         }
     };
     let url = by_digest(&asked.url, &digest)?;
@@ -92,8 +93,8 @@ fn is_silence(status: StatusCode) -> bool {
 }
 
 /// Does the client know the form of this manifest?
-fn is_accepted(fields: &HeaderMap, manifest: &Entry) -> bool {
-    let Some(kind) = manifest.head.fields.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) else { return true };
+fn is_accepted(fields: &HeaderMap, manifest: &Head) -> bool {
+    let Some(kind) = manifest.fields.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) else { return true };
     let mut accepted = fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
     accepted.peek().is_none() || accepted.any(|accepted| accepted.contains(kind) || accepted.contains("*/*"))
 }
@@ -108,20 +109,20 @@ struct Last(Url);
 
 impl Last {
     fn of(tag: &Url) -> Result<Self, Fault> {
-        Ok(Self(tag.with_path_and_query(&format!("{}?last", tag.path()))?))
+        DerivedEntry::LastManifest.name(tag).map(Self)
     }
 
     async fn find(&self, proxy: &Proxy) -> Option<Arc<Entry>> {
         proxy.store.lookup(self.0.key_hash()).await.unwrap_or_default()
     }
 
-    /// Another node may have got it.
-    async fn find_at_peers(&self, proxy: &Proxy) -> Option<Arc<Entry>> {
+    /// Returns the headers and the digest of the manifest that a peer has cached for the tag.
+    async fn find_at_peers(&self, proxy: &Proxy, asked: &Asked) -> Option<(Head, Option<Digest>)> {
         let wanted = Wanted { class: Class::ImmutableMetadata, which: Which::Unchanging };
         let fetch = Fetch::new(Named { key: self.0.clone(), sources: Vec::new() }, wanted);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
-        download.completed().await;
-        download.entry()
+        proxy.buffered_reply(asked, &download, Outcome::Stale, InRegistry::MANIFEST_MAX).await.ok()?;
+        Some((download.plan().head.clone(), download.plan().digest.clone()))
     }
 
     async fn remember(&self, proxy: &Proxy, digest: &Digest) {

@@ -27,6 +27,9 @@ pub enum Kind {
 }
 
 impl<'p> InRegistry<'p> {
+    /// Maximum length of a manifest, in bytes. Registries apply the same limit to pushes.
+    pub const MANIFEST_MAX: u64 = 4 * 1024 * 1024;
+
     /// Parses a path without a query string. Returns `None` if it is not a registry path.
     pub fn at(path: &'p str) -> Option<Self> {
         let mut parts = path.strip_prefix("/v2/")?.rsplitn(3, '/');
@@ -39,6 +42,11 @@ impl<'p> InRegistry<'p> {
         };
         let is_named = |part: &str| is_word(part, "._-:");
         (is_named(reference) && repository.split('/').all(is_named)).then_some(Self { repository, kind, reference })
+    }
+
+    /// Returns whether content of `length` bytes is too long for this path.
+    pub fn is_too_long(&self, length: u64) -> bool {
+        self.kind == Kind::Manifest && length > Self::MANIFEST_MAX
     }
 
     /// Returns whether the repository name has no namespace, like `alpine` as opposed to `library/alpine`.

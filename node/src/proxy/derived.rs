@@ -1,0 +1,41 @@
+//! Names of the cache entries that the node derives from a URL. These names are never requested from upstream.
+
+use crate::content::Url;
+use crate::family::{InRegistry, Kind};
+use crate::fault::Fault;
+
+/// An entry that is cached under a URL with an additional query string.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DerivedEntry {
+    /// The rewritten page of a Python index, for installers that accept JSON.
+    JsonPage,
+    /// The rewritten page of a Python index, for installers that accept only HTML.
+    HtmlPage,
+    /// The manifest that an image tag last resolved to.
+    LastManifest,
+}
+
+impl DerivedEntry {
+    /// Returns the entries that can exist for `url`. A purge of `url` must remove them too.
+    pub(super) fn all_for(url: &Url) -> &'static [Self] {
+        match InRegistry::at(url.path()) {
+            _ if url.query().is_some() => &[],
+            Some(content) if content.kind == Kind::Manifest => &[Self::LastManifest],
+            _ if url.path().ends_with('/') => &[Self::JsonPage, Self::HtmlPage],
+            _ => &[],
+        }
+    }
+
+    /// Returns the name under which this entry of `url` is cached.
+    ///
+    /// # Errors
+    /// The name would be longer than a URL can be.
+    pub(crate) fn name(self, url: &Url) -> Result<Url, Fault> {
+        let query = match self {
+            Self::JsonPage => "json",
+            Self::HtmlPage => "html",
+            Self::LastManifest => "last",
+        };
+        Ok(url.with_path_and_query(&format!("{}?{query}", url.path()))?)
+    }
+}

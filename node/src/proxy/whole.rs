@@ -1,0 +1,85 @@
+//! Reads a content to its end before the response begins. Manifests and index pages are read this way, because their
+//! clients do not recover from a response that is interrupted.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::Method;
+use http::header::{
+    ACCEPT_RANGES, CONTENT_LENGTH, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
+};
+
+use super::{Asked, Content, Proxy, Reply, Stored};
+use crate::fault::{Cause, Fault};
+use crate::fetch::Download;
+use crate::telemetry::Outcome;
+
+impl Asked {
+    /// Returns this request as a GET without ranges and conditions.
+    pub(crate) fn for_whole_content(&self) -> Self {
+        let mut whole = Self { method: Method::GET, line: None, ..self.clone() };
+        for name in [RANGE, IF_RANGE, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE] {
+            whole.fields.remove(name);
+        }
+        whole
+    }
+}
+
+impl Proxy {
+    /// Reads all of `content`, whichever ranges were selected, and returns its chunks without copying them.
+    ///
+    /// # Errors
+    /// Returns `Limit` if the content is longer than `max` bytes. Returns `Corrupt` if the cached object is damaged;
+    /// the object is then removed, so that a second attempt downloads it again.
+    pub(crate) async fn read_whole(&self, content: &mut Content, max: u64) -> Result<Vec<Bytes>, Fault> {
+        let (mut chunks, mut at) = (Vec::new(), 0);
+        loop {
+            let chunk = match content {
+                Content::Text(text) => (at < text.len() as u64).then(|| text.clone()),
+                Content::Stored(Stored { entry, blob }, _) if at < blob.len() => {
+                    let chunk = blob.bytes(at..blob.len()).await;
+                    Some(chunk.inspect_err(|fault| _ = self.store.drop_damaged(entry, fault))?)
+                }
+                Content::Stored(..) | Content::Empty => None,
+                Content::Growing(reader, _) => reader.next_in_memory(at..max + 1).await?,
+                Content::Passed(body) => body.chunk().await?,
+                Content::Live(_) => return Err(Fault::internal("a live stream cannot be read to its end")),
+            };
+            let Some(chunk) = chunk else { return Ok(chunks) };
+            at += chunk.len() as u64;
+            if at > max {
+                let detail = format!("the response is longer than the limit of {max} bytes").into();
+                return Err(Fault::new(Cause::Limit { detail }));
+            }
+            chunks.push(chunk);
+        }
+    }
+
+    /// Moves the content of a complete response into memory, and returns that content.
+    ///
+    /// # Errors
+    /// See `read_whole`.
+    pub(crate) async fn buffer(&self, reply: &mut Reply, max: u64) -> Result<Bytes, Fault> {
+        let bytes = Bytes::from(self.read_whole(&mut reply.content, max).await?.concat());
+        reply.fields.remove(ACCEPT_RANGES);
+        reply.fields.insert(CONTENT_LENGTH, bytes.len().into());
+        reply.content = Content::Text(bytes.clone());
+        Ok(bytes)
+    }
+
+    /// Returns a response with the whole content of a download in memory. This also works if the disk is full.
+    ///
+    /// # Errors
+    /// See `read_whole`.
+    pub(crate) async fn buffered_reply(
+        &self,
+        asked: &Asked,
+        download: &Arc<Download>,
+        outcome: Outcome,
+        max: u64,
+    ) -> Result<Reply, Fault> {
+        let mut reply = self.growing_reply(&asked.for_whole_content(), download, outcome);
+        self.buffer(&mut reply, max).await?;
+        Ok(reply)
+    }
+}

@@ -1,0 +1,55 @@
+//! Lists of tags and referrers. They pass through uncached, and their links to further pages are rewritten so that they
+//! lead to the same registry through this node.
+
+use http::HeaderValue;
+use http::header::{Entry, LINK};
+
+use super::name::at_node;
+use crate::content::Url;
+use crate::family::classify;
+use crate::fault::Fault;
+use crate::proxy::{Asked, Proxy, Reply};
+use crate::upstream::resolve;
+
+/// Returns one page of a list.
+pub(super) async fn get(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
+    let mut reply = proxy.pass_own(asked, &classify(&asked.url).wanted()).await?;
+    if let Entry::Occupied(mut links) = reply.fields.entry(LINK) {
+        for link in links.iter_mut() {
+            if let Some(rewritten) = rewrite_links(link, &asked.url) {
+                *link = rewritten;
+            }
+        }
+    }
+    Ok(reply)
+}
+
+/// Rewrites each target in a `Link` header (RFC 8288) that is a URL of a registry.
+fn rewrite_links(header: &HeaderValue, base: &Url) -> Option<HeaderValue> {
+    let rewrite = |part: &str| {
+        let (before, target) = part.strip_suffix('>')?.rsplit_once('<')?;
+        Some(format!("{before}<{}>", at_node(&resolve(base, target)?)?))
+    };
+    let parts = header.to_str().ok()?.split_inclusive('>');
+    parts.map(|part| rewrite(part).unwrap_or_else(|| part.to_owned())).collect::<String>().try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_to_further_pages_name_their_registry() {
+        let base = Url::parse("https://example.org/v2/a/tags/list?n=2").unwrap();
+        let next = r#"</v2/a/tags/list?last=b&n=2&ns=example.org>; rel="next""#;
+        for (header, expected) in [
+            (r#"</v2/a/tags/list?last=b&n=2>; rel="next""#, next),
+            (r#"<https://example.org/v2/a/tags/list?last=b&n=2>; rel="next""#, next),
+            (r#"<?last=b&n=2>; rel="next""#, next),
+            ("<https://example.org/help>, <list>", "<https://example.org/help>, </v2/a/tags/list?ns=example.org>"),
+            ("> <", "> <"),
+        ] {
+            assert_eq!(rewrite_links(&HeaderValue::from_static(header), &base).unwrap(), expected, "{header}");
+        }
+    }
+}
