@@ -11,15 +11,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
 use futures_util::FutureExt;
-use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, USER_AGENT};
+use http::header::{
+    ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT,
+};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use crate::content::Url;
 use crate::family::{Class, Wanted, Which};
-use crate::fault::Fault;
+use crate::fault::{Cause, Fault};
 use crate::fetch::{Fetch, Fetched, SmallAnswer, small, store_file};
 use crate::os::tasks;
-use crate::proxy::{Asked, Proxy, Reply};
+use crate::proxy::{Asked, DerivedEntry, Proxy, Reply};
 use crate::repository::Named;
 use crate::rules::version::conditions;
 use crate::rules::{hops, packages};
@@ -27,38 +29,81 @@ use crate::store::{Entry, Plan};
 use crate::telemetry::Outcome;
 use crate::upstream::{Answer, Request};
 
-/// Longest page, in bytes: three times the longest of the public index.
+/// Longest page, in bytes, before and after decompression: three times the longest of the public index.
 const PAGE_MAX: usize = 64 * 1024 * 1024;
 
 /// Forms of a page, by what tells in `Accept` that an installer knows them.
 const JSON: &str = "application/vnd.pypi.simple.v1+json, application/vnd.pypi.simple.v1+html;q=0.2, text/html;q=0.01";
 const HTML: &str = "text/html";
 
+/// The media type of PEP 691 for which `text/html` is an alias.
+const VERSIONED_HTML: &str = "application/vnd.pypi.simple.v1+html";
+
+/// Attempts per request. After a damaged page is removed, the second attempt can still join another request's
+/// revalidation of that page.
+const ATTEMPTS_MAX: usize = 3;
+
 /// Does an installer ask for a page of an index? Only `Accept` tells: to a browser such a page is one like any other.
 pub fn is_page(url: &Url, fields: &HeaderMap) -> bool {
     url.path().ends_with('/') && url.query().is_none() && form(fields).is_some()
 }
 
+/// Returns the media types in `Accept`, except those that have a quality of zero.
+fn accepted(fields: &HeaderMap) -> impl Iterator<Item = &str> {
+    let is_zero = |parameter: &str| parameter.strip_prefix("q=").is_some_and(|quality| quality.parse() == Ok(0_f32));
+    let values = fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).filter_map(move |range| {
+        let mut parts = range.split(';').map(str::trim);
+        parts.next().filter(|_| !parts.any(is_zero))
+    })
+}
+
 fn form(fields: &HeaderMap) -> Option<&'static str> {
-    let mut accepted = fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    let is_old = || fields.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"pip/"));
-    if accepted.any(|accepted| accepted.contains("application/vnd.pypi.simple.")) {
+    let versioned = || accepted(fields).filter(|kind| kind.starts_with("application/vnd.pypi.simple."));
+    if versioned().any(|kind| kind.ends_with("+json")) {
         return Some(JSON);
     }
-    is_old().then_some(HTML)
+    let is_pip = fields.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"pip/"));
+    (is_pip || versioned().next().is_some()).then_some(HTML)
 }
 
 /// The page of an index, as the installer knows it.
 pub async fn answer(proxy: &Proxy, asked: &Asked) -> Reply {
-    get(proxy, asked).await.unwrap_or_else(|fault| proxy.refuse(&fault, &asked.url))
+    let mut reply = get(proxy, asked).await.unwrap_or_else(|fault| proxy.refuse(&fault, &asked.url));
+    if reply.status.is_success() {
+        label_html(&asked.fields, &mut reply.fields);
+    }
+    reply
+}
+
+/// Relabels an HTML page for a client that accepts it only under its versioned media type.
+fn label_html(request: &HeaderMap, response: &mut HeaderMap) {
+    let accepts = |kind| accepted(request).any(|accepted| accepted == kind);
+    let parameters = response.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.strip_prefix(HTML));
+    if let Some(parameters) = parameters.filter(|_| accepts(VERSIONED_HTML) && !accepts(HTML))
+        && let Ok(kind) = HeaderValue::try_from(format!("{VERSIONED_HTML}{parameters}"))
+    {
+        response.insert(CONTENT_TYPE, kind);
+    }
 }
 
 async fn get(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
     proxy.check_hops(&asked.fields)?;
+    for _ in 0..ATTEMPTS_MAX {
+        match attempt(proxy, asked).await {
+            Ok(Some(reply)) => return Ok(reply),
+            Ok(None) | Err(Fault { cause: Cause::Corrupt { .. }, .. }) => {}
+            Err(fault) => return Err(fault),
+        }
+    }
+    Err(Fault::internal("The cached page was removed while this request was being handled. Try again."))
+}
+
+/// Returns `None` if the cached page was removed during the attempt, and `Corrupt` if it was damaged.
+async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
     let form = form(&asked.fields).unwrap_or(HTML);
     // One form is no other version of the other.
-    let path = format!("{}?{}", asked.url.path(), if form == JSON { "json" } else { "html" });
-    let key = asked.url.with_path_and_query(&path)?;
+    let key = if form == JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.name(&asked.url)?;
     let (store, fetcher) = (&proxy.store, &proxy.fetcher);
     let wanted = Wanted { class: Class::MutableMetadata, which: Which::Current };
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
@@ -69,31 +114,37 @@ async fn get(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
     if let Some(password) = asked.fields.get(AUTHORIZATION) {
         let fields = HeaderMap::from_iter([(AUTHORIZATION, password.clone())]);
         let answer = ask(proxy, &fetch, form, fields).await?;
-        return Ok(proxy.small_reply(asked, &led_back(proxy, answer).await?));
+        return Ok(Some(proxy.small_reply(asked, &led_back(proxy, answer, Some(asked.url.clone())).await?)));
     }
     let asking = proxy.clone();
     let work = |own| async move { bring(&asking, &own, form).await }.boxed();
     let (fetched, has_joined) = fetcher.share(fetch.clone(), work).await;
+    let max = page::OUTPUT_MAX as u64;
     let (entry, outcome) = match fetched {
-        Fetched::Small(answer) => return Ok(proxy.small_reply(asked, &answer)),
+        Fetched::Small(answer) => return Ok(Some(proxy.small_reply(asked, &answer))),
         Fetched::Confirmed => (cached, Outcome::RefreshUnmodified),
         Fetched::Replaced(entry) => {
             (Some(entry), if has_joined { Outcome::Collapsed } else { Outcome::RefreshModified })
         }
         Fetched::Completed => (store.lookup(fetch.key).await?, Outcome::Collapsed),
         Fetched::Stale(_) => (cached, Outcome::Stale),
-        Fetched::Failed(fault) => match fetcher.fetch_only_from_peers(&fetch).await {
-            Some(download) => {
-                download.completed().await;
-                (download.entry(), Outcome::Stale)
-            }
-            None => return Err(fault),
-        },
+        // Another request found the index down, and is downloading the page from a peer.
+        Fetched::Download(download) => {
+            return proxy.buffered_reply(asked, &download, Outcome::Stale, max).await.map(Some);
+        }
+        Fetched::Failed(fault) => {
+            let download = fetcher.fetch_only_from_peers(&fetch).await.ok_or(fault)?;
+            return proxy.buffered_reply(asked, &download, Outcome::Stale, max).await.map(Some);
+        }
         _ => (None, Outcome::Error),
     };
-    let entry = entry.ok_or_else(|| Fault::internal("the page went away in the meantime; ask again"))?;
+    let Some(entry) = entry else { return Ok(None) };
     let blob = store.open_blob(&entry).await?;
-    Ok(proxy.stored_reply(asked, entry, blob, outcome))
+    let mut reply = proxy.stored_reply(asked, entry, blob, outcome);
+    // Reading the page detects damage before the response begins. The page is still sent from the cache, so that slow
+    // clients do not each hold a copy in memory.
+    proxy.read_whole(&mut reply.content, max).await?;
+    Ok(Some(reply))
 }
 
 /// Asks the index whether it has another page than the one that is here, and stores that.
@@ -112,7 +163,7 @@ async fn bring(proxy: &Proxy, fetch: &Fetch, form: &'static str) -> Fetched {
     if answer.status.is_server_error() || answer.status == StatusCode::TOO_MANY_REQUESTS {
         return failed(Fault::status(answer.url.host(), answer.status, &answer.fields));
     }
-    let page = match led_back(proxy, answer).await {
+    let page = match led_back(proxy, answer, None).await {
         Ok(page) => page,
         Err(fault) => return failed(fault),
     };
@@ -134,7 +185,8 @@ async fn ask(proxy: &Proxy, fetch: &Fetch, form: &'static str, more: HeaderMap) 
 }
 
 /// The whole answer, with the links of a page leading back here. What the page says of its files is remembered.
-async fn led_back(proxy: &Proxy, mut answer: Answer) -> Result<SmallAnswer, Fault> {
+/// See `page::lead_back` for `private_to`.
+async fn led_back(proxy: &Proxy, mut answer: Answer, private_to: Option<Url>) -> Result<SmallAnswer, Fault> {
     if answer.status != StatusCode::OK {
         return small(answer).await;
     }
@@ -143,22 +195,28 @@ async fn led_back(proxy: &Proxy, mut answer: Answer) -> Result<SmallAnswer, Faul
     end?;
     let is_packed = fields.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
     fields.remove(CONTENT_LENGTH);
-    let base = url.clone();
     let page = tasks::blocking("read a page", move || {
-        let mut unpacked = Vec::new();
-        let text = if is_packed {
-            MultiGzDecoder::new(&text[..]).take(PAGE_MAX as u64).read_to_end(&mut unpacked)?;
-            Bytes::from(unpacked)
-        } else {
-            text
-        };
-        std::io::Result::Ok(page::lead_back(&text, &base))
+        let text = if is_packed { decompress(&text, &url)? } else { text };
+        page::lead_back(&text, &url, private_to.as_ref()).map_err(|excess| over_limit(excess.to_string()))
     });
-    let page = page.await.map_err(|panic| Fault::internal(panic.to_string()))?;
-    let page =
-        page.map_err(|error| Fault::malformed(url.host(), format!("a page that cannot be unpacked: {error}")))?;
+    let page = page.await.map_err(|panic| Fault::internal(panic.to_string()))??;
     proxy.options.generations.learn_files(page.digests);
     Ok(SmallAnswer { status: answer.status, fields, body: Bytes::from(page.text), via: answer.via.to_string() })
+}
+
+/// Decompresses the gzip page that came from `url`.
+fn decompress(compressed: &[u8], url: &Url) -> Result<Bytes, Fault> {
+    let mut text = Vec::new();
+    let read = MultiGzDecoder::new(compressed).take(PAGE_MAX as u64 + 1).read_to_end(&mut text);
+    read.map_err(|error| Fault::malformed(url.host(), format!("a page that cannot be unpacked: {error}")))?;
+    if text.len() > PAGE_MAX {
+        return Err(over_limit(format!("the index page exceeds {PAGE_MAX} bytes after decompression")));
+    }
+    Ok(text.into())
+}
+
+fn over_limit(detail: String) -> Fault {
+    Fault::new(Cause::Limit { detail: detail.into() })
 }
 
 /// Stores a page for when its index is down, if it may be stored and there is room.

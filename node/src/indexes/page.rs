@@ -1,10 +1,39 @@
-//! The page of a project in a Python index, as this node hands it out: all links lead back to the node. Nothing else of it changes. Pure.
+//! The page of a project in a Python index, as this node hands it out: its links lead back to the node. Nothing else of it changes. Pure.
 
 use std::borrow::Cow;
+use std::fmt;
 use std::ops::Range;
 
 use crate::content::{Algorithm, Digest, Url};
-use crate::upstream::resolve;
+use crate::upstream::{resolve, same_server};
+
+/// Maximum length of a rewritten page, in bytes. The same limit applies to the total length of the URLs that are
+/// processed to resolve its links, which bounds the CPU time.
+pub(super) const OUTPUT_MAX: usize = 128 * 1024 * 1024;
+
+/// Maximum number of links on a page.
+const LINKS_MAX: usize = 1_000_000;
+
+/// Maximum nesting of JSON objects and arrays. PEP 691 needs four levels.
+const DEPTH_MAX: usize = 64;
+
+/// The limit that a page exceeds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Excess {
+    Output,
+    Links,
+    Depth,
+}
+
+impl fmt::Display for Excess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Output => write!(f, "the index page and its resolved links exceed {OUTPUT_MAX} bytes"),
+            Self::Links => write!(f, "the index page has more than {LINKS_MAX} links"),
+            Self::Depth => write!(f, "the index page has more than {DEPTH_MAX} levels of JSON nesting"),
+        }
+    }
+}
 
 /// A page with other links, and what it said of the files that they lead to.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -13,18 +42,29 @@ pub(super) struct Page {
     pub(super) digests: Vec<(Url, Digest)>,
 }
 
-/// The page at `base`, in JSON (PEP 691) or else HTML (PEP 503).
-pub(super) fn lead_back(text: &[u8], base: &Url) -> Page {
+/// Rewrites the page at `base`, which is JSON (PEP 691) or else HTML (PEP 503).
+///
+/// If the client has sent credentials, `private_to` is the URL that they are for. Links to other servers then bypass
+/// the node: an installer sends its credentials with every request to the node, which would forward them.
+pub(super) fn lead_back(text: &[u8], base: &Url, private_to: Option<&Url>) -> Result<Page, Excess> {
     let links = match text.trim_ascii_start().starts_with(b"{") {
-        true => in_json(text),
-        false => in_html(text),
+        true => in_json(text)?,
+        false => in_html(text)?,
     };
     let (mut page, mut copied, mut base) = (Page::default(), 0, base.clone());
+    let mut processed = 0;
     for Link { place, target, digest, is_base, written } in links {
+        processed += base.as_str().len() + target.len();
+        if processed.max(page.text.len()) > OUTPUT_MAX {
+            return Err(Excess::Output);
+        }
         let (address, fragment) = target.split_at(target.find('#').unwrap_or(target.len()));
         let Some(url) = resolve(&base, address).filter(|_| !address.is_empty()) else { continue };
+        // The base always leads to the node, because the rewritten links are relative to it.
+        let bypasses = !is_base && private_to.is_some_and(|index| !same_server(index, &url));
+        let address = if bypasses { url.to_string() } else { at_node(&url) };
         page.text.extend_from_slice(&text[copied..place.start]);
-        page.text.extend_from_slice(written(&format!("{}{fragment}", at_node(&url))).as_bytes());
+        page.text.extend_from_slice(written(&format!("{address}{fragment}")).as_bytes());
         copied = place.end;
         let digest = digest.or_else(|| digest_in(fragment));
         page.digests.extend(digest.map(|digest| (url.clone(), digest)));
@@ -33,7 +73,7 @@ pub(super) fn lead_back(text: &[u8], base: &Url) -> Page {
         }
     }
     page.text.extend_from_slice(&text[copied..]);
-    page
+    if page.text.len() > OUTPUT_MAX { Err(Excess::Output) } else { Ok(page) }
 }
 
 /// How a client asks a node for a URL. From the root on: Python takes two of the three slashes away where it resolves relative links.
@@ -58,8 +98,16 @@ struct Link<'t> {
     written: fn(&str) -> String,
 }
 
+fn add_link<'t>(links: &mut Vec<Link<'t>>, link: Link<'t>) -> Result<(), Excess> {
+    if links.len() == LINKS_MAX {
+        return Err(Excess::Links);
+    }
+    links.push(link);
+    Ok(())
+}
+
 /// The `href` of each `<a>` and `<base>`, as browsers find them.
-fn in_html(text: &[u8]) -> Vec<Link<'_>> {
+fn in_html(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
     let (mut links, mut at) = (Vec::new(), 0);
     while let Some(tag) = text[at..].iter().position(|byte| *byte == b'<').map(|offset| at + offset + 1) {
         let rest = &text[tag..];
@@ -77,11 +125,11 @@ fn in_html(text: &[u8]) -> Vec<Link<'_>> {
         {
             let is_quoted = matches!(text[place.start - 1], b'"' | b'\'');
             let written = if is_quoted { escaped } else { quoted };
-            links.push(Link { place, target: unescaped(value.trim()), digest: None, is_base, written });
+            add_link(&mut links, Link { place, target: unescaped(value.trim()), digest: None, is_base, written })?;
         }
         at = end;
     }
-    links
+    Ok(links)
 }
 
 /// The place of an attribute's value in a tag whose attributes begin at `at`, without its quotes; and where the tag ends.
@@ -135,7 +183,7 @@ fn quoted(link: &str) -> String {
 }
 
 /// The `url` of each of `files`, with its SHA-256.
-fn in_json(text: &[u8]) -> Vec<Link<'_>> {
+fn in_json(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
     let mut links: Vec<Link<'_>> = Vec::new();
     // Of each object or array that is open, its last key.
     let mut keys: Vec<String> = Vec::new();
@@ -144,6 +192,7 @@ fn in_json(text: &[u8]) -> Vec<Link<'_>> {
     while let Some(byte) = text.get(at) {
         at += 1;
         match byte {
+            b'{' | b'[' if keys.len() == DEPTH_MAX => return Err(Excess::Depth),
             b'{' | b'[' => {
                 keys.push(String::new());
                 if is_file(&keys) {
@@ -166,7 +215,10 @@ fn in_json(text: &[u8]) -> Vec<Link<'_>> {
                     _ if is_key => keys.iter_mut().last().into_iter().for_each(|last| last.clone_from(&value)),
                     [_, _, field] if is_in_file && field == "url" => {
                         let written = |link: &str| serde_json::Value::from(link).to_string();
-                        links.push(Link { place, target: value.into(), digest: None, is_base: false, written });
+                        add_link(
+                            &mut links,
+                            Link { place, target: value.into(), digest: None, is_base: false, written },
+                        )?;
                     }
                     [_, _, field, algorithm] if is_in_file && field == "hashes" && algorithm == "sha256" => {
                         sha256 = Digest::from_hex(Algorithm::Sha256, &value);
@@ -177,7 +229,7 @@ fn in_json(text: &[u8]) -> Vec<Link<'_>> {
             _ => {}
         }
     }
-    links
+    Ok(links)
 }
 
 /// Is it one of `files` whose fields these are?
@@ -205,7 +257,7 @@ mod tests {
 
     fn page(text: &str) -> (String, Vec<(String, bool)>) {
         let base = Url::parse("https://index.example.org/simple/a/").unwrap();
-        let page = lead_back(text.replace("SHA", SHA256).as_bytes(), &base);
+        let page = lead_back(text.replace("SHA", SHA256).as_bytes(), &base, None).unwrap();
         let digests = page.digests.iter().map(|(url, digest)| (url.to_string(), digest.hex() == SHA256)).collect();
         (String::from_utf8(page.text).unwrap().replace(SHA256, "SHA"), digests)
     }
@@ -253,12 +305,47 @@ mod tests {
         assert_eq!(page(text), (expected, digests));
     }
 
+    #[test]
+    fn page_beyond_a_limit_is_refused() {
+        let url = Url::parse("https://index.example.org/simple/a/").unwrap();
+        let base = format!("<base href='/{}/'>", "x".repeat(4000));
+        for (text, excess) in [
+            (format!("{{{}", "[".repeat(DEPTH_MAX)), Excess::Depth),
+            ("<a href=a>".repeat(LINKS_MAX + 1), Excess::Links),
+            // These links add nothing to the output, but the long base counts for each of them.
+            (base + &"<a href=#>".repeat(OUTPUT_MAX / 4000), Excess::Output),
+        ] {
+            assert_eq!(lead_back(text.as_bytes(), &url, None).err(), Some(excess));
+        }
+    }
+
+    #[test]
+    fn private_page_leads_only_its_own_server_to_the_node() {
+        let index = Url::parse("https://example.org/simple/a/").unwrap();
+        let redirected = Url::parse("https://files.example.org/a/").unwrap();
+        for (base, link, expected) in [
+            (&index, "<a href='a.whl'>", "<a href='/HTTPS///example.org/simple/a/a.whl'>"),
+            (&index, "<a href='https://files.example.org/a.whl#x'>", "<a href='https://files.example.org/a.whl#x'>"),
+            (&index, "<a href='//example.org:8443/a.whl'>", "<a href='https://example.org:8443/a.whl'>"),
+            (&index, "<a href='http://example.org/a.whl'>", "<a href='http://example.org/a.whl'>"),
+            (&redirected, "<a href='a.whl'>", "<a href='https://files.example.org/a/a.whl'>"),
+            (
+                &index,
+                "<base href='//b.example.org/'><a href='a.whl'>",
+                "<base href='/HTTPS///b.example.org/'><a href='https://b.example.org/a.whl'>",
+            ),
+        ] {
+            let page = lead_back(link.as_bytes(), base, Some(&index)).unwrap();
+            assert_eq!(String::from_utf8(page.text).unwrap(), expected);
+        }
+    }
+
     proptest::proptest! {
         #[test]
         fn any_text_is_handled(text in "(<a |<base |href=|[\\[\\]{}<>\"'=#:/,]|url|files|\\PC){0,40}") {
             let base = Url::parse("https://index.example.org/simple/a/").unwrap();
             for text in [text.clone(), format!("{{{text}"), format!("{{\"files\": [{{{text}")] {
-                lead_back(text.as_bytes(), &base);
+                lead_back(text.as_bytes(), &base, None).unwrap();
             }
         }
     }
