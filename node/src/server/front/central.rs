@@ -77,14 +77,24 @@ impl Central {
         }
     }
 
-    /// The head of a request as it goes on.
+    /// Returns whether each request carries the client's address. The central proxy attributes a request without that
+    /// header to the node, so the node must never forward bytes that could contain a request it has not parsed.
+    pub(super) fn labels_requests(&self) -> bool {
+        self.client_address == ClientAddress::ForwardedFor
+    }
+
+    /// Adds the client's address to the headers of `request`, unless the PROXY protocol carries the address.
     pub(super) fn signed(&self, request: Bytes, client: IpAddr) -> Bytes {
-        if self.client_address == ClientAddress::ProxyProtocol {
+        if !self.labels_requests() {
             return request;
         }
+        // Squid reads the list backwards for as long as the addresses belong to nodes, so a user on a node's machine
+        // could claim any address. Squid stops at `unknown`. The earlier addresses stay in the list to detect loops.
+        let has_list = Head::read(&request).is_some_and(|(head, _)| head.values(FORWARDED_FOR).next().is_some());
+        let barrier = if has_list { "unknown, " } else { "" };
         let blank_line = if request.ends_with(b"\r\n") { 2 } else { 1 };
         let (fields, end) = request.split_at(request.len() - blank_line);
-        [fields, format!("{FORWARDED_FOR}: {client}\r\n").as_bytes(), end].concat().into()
+        [fields, format!("{FORWARDED_FOR}: {barrier}{client}\r\n").as_bytes(), end].concat().into()
     }
 
     /// Does this come from a node that takes this one for the central proxy? Their connections would never end.
@@ -124,6 +134,18 @@ impl Central {
     }
 }
 
+/// Returns the source and destination of a client's connection as the central proxy should see them. `outgoing` is the
+/// local address of the node's connection to that proxy.
+///
+/// A proxy on another machine would take a loopback address for its own `localhost`, which usually has extra rights.
+/// A loopback client is therefore reported with the address that it would have if it connected to the proxy directly.
+pub(super) fn reported_addresses(client: SocketAddr, here: SocketAddr, outgoing: IpAddr) -> (SocketAddr, SocketAddr) {
+    if client.ip().is_loopback() && !outgoing.is_loopback() {
+        return (SocketAddr::new(outgoing, client.port()), SocketAddr::new(outgoing, here.port()));
+    }
+    (client, here)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,6 +157,23 @@ mod tests {
         let config = config::Upstream { proxy: None, allow: Vec::new(), rate_limit: None, no_proxy: Vec::new() };
         let address = config::HostPort { host: "squid.example.org".into(), port: 3129 };
         Central { address, client_address, upstreams: Upstreams::new(&config, own, Clock::system()) }
+    }
+
+    #[test]
+    fn loopback_client_is_reported_with_the_outgoing_address() {
+        for (client, here, outgoing, expected) in [
+            ("127.0.0.1:40000", "127.0.0.1:3128", "192.0.2.1", "TCP4 192.0.2.1 192.0.2.1"),
+            ("[::1]:40000", "[::1]:3128", "192.0.2.1", "TCP4 192.0.2.1 192.0.2.1"),
+            ("127.0.0.9:40000", "192.0.2.1:3128", "2001:db8::1", "TCP6 2001:db8::1 2001:db8::1"),
+            ("192.0.2.7:40000", "192.0.2.1:3128", "2001:db8::1", "TCP4 192.0.2.7 192.0.2.1"),
+            // The proxy runs on the node's machine, so the client really is its localhost.
+            ("127.0.0.9:40000", "127.0.0.1:3128", "127.0.0.1", "TCP4 127.0.0.9 127.0.0.1"),
+        ] {
+            let (client, here) =
+                reported_addresses(client.parse().unwrap(), here.parse().unwrap(), outgoing.parse().unwrap());
+            let line = central(ClientAddress::ProxyProtocol).introduction(client, here);
+            assert_eq!(line, format!("PROXY {expected} 40000 3128\r\n"));
+        }
     }
 
     #[test]
@@ -150,7 +189,7 @@ mod tests {
         let (head, len) = Head::read(&signed).unwrap();
         assert_eq!(
             (head.values(FORWARDED_FOR).collect::<Vec<_>>(), len),
-            (vec![&b"192.0.2.9"[..], b"192.0.2.7"], signed.len())
+            (vec![&b"192.0.2.9"[..], b"unknown, 192.0.2.7"], signed.len())
         );
         assert!(by_field.leads_in_a_circle(&head, client.ip()) && !by_field.leads_in_a_circle(&head, here.ip()));
     }

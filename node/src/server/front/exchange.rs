@@ -1,6 +1,7 @@
 //! A request to the central proxy and its answer: where both end, so that the next request on the connection can go elsewhere. Pure.
 //!
 //! Anything unclear opens the connection: from then on all bytes go through, and the central proxy makes of them what it will.
+//! A strict exchange is the exception: it passes unparsed bytes from the client only into a tunnel.
 
 use std::borrow::Cow;
 
@@ -13,6 +14,10 @@ pub(super) struct Exchange {
     is_head: bool,
     is_connect: bool,
     is_open: bool,
+    /// Unparsed bytes from the client must not reach the central proxy. A tunnel lifts this restriction.
+    is_strict: bool,
+    /// The request or the response announces the end of the connection.
+    is_last: bool,
 }
 
 #[derive(Debug)]
@@ -41,6 +46,8 @@ enum Chunks {
     DataEnd,
     /// In a line behind the last chunk: has it been empty so far?
     Trailer(bool),
+    /// After the carriage return of the final empty line.
+    LastReturn,
     Over,
 }
 
@@ -54,13 +61,29 @@ impl Exchange {
             answer: Answer::Head(Vec::new()),
             is_head: method == b"HEAD",
             is_connect: method == b"CONNECT",
+            is_strict: false,
+            is_last: request.ends_connection(),
         }
+    }
+
+    /// Starts an exchange in which the client cannot hide a second request. Returns `None` if `request` is ambiguous.
+    pub(super) fn strict(request: &Head<'_>) -> Option<Self> {
+        request.is_unambiguous_request().then(|| Self { is_strict: true, ..Self::of(request) })
+    }
+
+    pub(super) fn is_strict(&self) -> bool {
+        self.is_strict
+    }
+
+    /// Returns whether the exchange is complete and the client may send another request on its connection.
+    pub(super) fn permits_next(&self) -> bool {
+        self.is_complete() && !self.is_last
     }
 
     /// One whose bytes nobody understands here.
     pub(super) fn opaque() -> Self {
         let (request, answer) = (Body::Rest, Answer::Head(Vec::new()));
-        Self { request, answer, is_head: false, is_connect: false, is_open: true }
+        Self { request, answer, is_head: false, is_connect: false, is_open: true, is_strict: false, is_last: true }
     }
 
     /// A tunnel, another protocol, or something unclear: all bytes go through.
@@ -79,7 +102,7 @@ impl Exchange {
             Some(taken) if !self.is_open => taken,
             _ => {
                 self.is_open = true;
-                bytes.len()
+                if self.is_strict { 0 } else { bytes.len() }
             }
         }
     }
@@ -113,8 +136,11 @@ impl Exchange {
     /// The head of an answer has come; false if nothing can be said of what follows.
     fn answered(&mut self, head: &Head<'_>) -> bool {
         let body = match head.status() {
-            None | Some(101) => None,
-            Some(200..=299) if self.is_connect => None,
+            None => None,
+            Some(status) if status == 101 || self.is_connect && (200..300).contains(&status) => {
+                self.is_strict = false;
+                None
+            }
             // Another head follows.
             Some(100..=199) => {
                 self.answer = Answer::Head(Vec::new());
@@ -124,6 +150,7 @@ impl Exchange {
             Some(_) if self.is_head => Some(Body::Length(0)),
             Some(_) => Body::of(head.framing(), Body::Rest),
         };
+        self.is_last |= head.ends_connection();
         let is_clear = body.is_some();
         self.answer = Answer::Body(body.unwrap_or(Body::Rest));
         is_clear
@@ -188,9 +215,9 @@ impl Chunks {
             (Self::Size(Some(size)), b'\r' | b';' | b' ' | b'\t') | (Self::Extension(size), _) => Self::Extension(size),
             (Self::DataEnd, b'\r') => Self::DataEnd,
             (Self::DataEnd, b'\n') => Self::Size(None),
-            (Self::Trailer(true), b'\n') => Self::Over,
+            (Self::Trailer(true) | Self::LastReturn, b'\n') => Self::Over,
             (Self::Trailer(_), b'\n') => Self::Trailer(true),
-            (Self::Trailer(is_empty), b'\r') => Self::Trailer(is_empty),
+            (Self::Trailer(true), b'\r') => Self::LastReturn,
             (Self::Trailer(_), _) => Self::Trailer(false),
             _ => return None,
         })
@@ -252,11 +279,27 @@ mod tests {
     #[test]
     fn what_is_unclear_is_open() {
         assert!(of("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n").is_open());
-        for body in ["x\r\n", "\r\n", "3\r\nabcd", "-1\r\n", "fffffffffffffffff\r\n"] {
+        for body in ["x\r\n", "\r\n", "3\r\nabcd", "-1\r\n", "0\r\n\r\r\n", "fffffffffffffffff\r\n"] {
             assert_eq!(after(POST, body, "", 1), (body.len(), "open"), "{body:?}");
         }
         let endless = "x".repeat(head::LEN_MAX);
         assert_eq!(after(GET, "", &format!("HTTP/1.1 200 OK\r\nX: {endless}"), 1000).1, "open");
+    }
+
+    #[test]
+    fn strict_exchange_passes_unparsed_bytes_only_into_a_tunnel() {
+        let connect = "CONNECT a:443 HTTP/1.1\r\n\r\n";
+        for (request, response, passed) in [
+            (POST, "", 0),
+            (GET, "HTTP/1.1 200 OK\r\nX: a\r\n b\r\n\r\n", 0),
+            (connect, "HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\nmore", 0),
+            (connect, "HTTP/1.1 200 OK\r\n\r\n", GET.len()),
+            (GET, "HTTP/1.1 101 Switching Protocols\r\n\r\n", GET.len()),
+        ] {
+            let mut exchange = Exchange::strict(&Head::read(request.as_bytes()).unwrap().0).unwrap();
+            exchange.received(response.as_bytes());
+            assert_eq!((exchange.sent(GET.as_bytes()), exchange.is_open()), (passed, true), "{response:?}");
+        }
     }
 
     proptest! {

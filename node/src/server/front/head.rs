@@ -48,6 +48,24 @@ impl<'a> Head<'a> {
         (next(), next(), next())
     }
 
+    /// Returns whether the sender closes the connection after this exchange (RFC 9112, section 9.3).
+    pub(super) fn ends_connection(&self) -> bool {
+        let has = |option| self.lists("connection", option) || self.lists("proxy-connection", option);
+        let is_http_1_0 = self.line.starts_with(b"HTTP/1.0 ") || self.line.ends_with(b" HTTP/1.0");
+        has("close") || is_http_1_0 && !has("keep-alive")
+    }
+
+    /// Returns whether every HTTP parser finds the same headers and the same end in this request. A request line
+    /// without a version is HTTP/0.9, which has no headers, and HTTP/1.0 has no chunks.
+    pub(super) fn is_unambiguous_request(&self) -> bool {
+        let is_http_1_1 = self.line.ends_with(b" HTTP/1.1");
+        match self.framing() {
+            Framing::Unclear => false,
+            Framing::Chunked => is_http_1_1,
+            Framing::Unsaid | Framing::Length(_) => is_http_1_1 || self.line.ends_with(b" HTTP/1.0"),
+        }
+    }
+
     /// The status of an answer; none where this is no answer by HTTP/1.
     pub(super) fn status(&self) -> Option<u16> {
         let (version, status, _) = self.request_line();

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quick_cache::sync::Cache;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::exchange::Exchange;
 use super::head::Head;
 use crate::content::KeyHash;
 use crate::os::clock::{Clock, Timestamp};
@@ -19,7 +20,7 @@ const PERMITTED: Duration = Duration::from_secs(300);
 
 /// A refusal holds so long: somebody may be about to change it.
 const REFUSED: Duration = Duration::from_secs(60);
-const ASKERS_MAX: usize = 16 * 1024;
+const VERDICTS_MAX: usize = 16 * 1024;
 
 /// Longest answer of the central proxy that is read, in bytes.
 const ANSWER_MAX: usize = 64 * 1024;
@@ -36,20 +37,33 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    /// Of a whole answer to [`question`]. All but these two say how it would fetch the file, or that it has it.
+    /// Interprets the central proxy's response to [`question`]. A proxy that permits the request either has the file or
+    /// responds with 504. A refusal can have any other status, because Squid's `deny_info` can turn it into a redirect.
     pub(super) fn of(answer: Bytes) -> Option<Self> {
         Some(match Head::read(&answer)?.0.status()? {
-            403 | 407 => Self::Refused(answer),
-            _ => Self::Permitted,
+            200..=299 | 304 | 416 | 504 => Self::Permitted,
+            _ => Self::Refused(answer),
         })
     }
 }
 
-/// The request as a question, for which the central proxy has to fetch nothing.
+/// Returns the part of `refusal` to send in response to `request`, and whether the connection can be used afterwards.
+pub(super) fn refusal_for<'a>(request: &Head<'_>, refusal: &'a [u8]) -> (&'a [u8], bool) {
+    let response = match Head::read(refusal) {
+        Some((_, len)) if request.request_line().0 == b"HEAD" => &refusal[..len],
+        _ => refusal,
+    };
+    let mut exchange = Exchange::of(request);
+    exchange.received(response);
+    (response, exchange.permits_next())
+}
+
+/// Builds a request that tests the central proxy's rules without making it fetch anything. The method is always GET,
+/// so that a remembered refusal has a body for later GET requests.
 pub(super) fn question(request: &Head<'_>) -> Bytes {
-    let (method, target, version) = request.request_line();
+    let (_, target, version) = request.request_line();
     let is_telling = |name: &[u8]| TELLING.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()));
-    let mut text = [method, b" ", target, b" ", version, b"\r\n"].concat();
+    let mut text = [b"GET ", target, b" ", version, b"\r\n"].concat();
     for (name, value) in request.fields().filter(|(name, _)| is_telling(name)) {
         text.extend([name, b": ", value, b"\r\n"].concat());
     }
@@ -57,24 +71,30 @@ pub(super) fn question(request: &Head<'_>) -> Bytes {
     text.into()
 }
 
-/// The client of the request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asker {
-    /// A user with a password, from anywhere, or whoever has this address.
-    Known(KeyHash),
-    /// A login that holds for this connection alone (Negotiate, NTLM).
-    Connection,
+/// Returns whether `request` starts a login that is valid only for its connection, such as Negotiate or NTLM.
+pub(super) fn is_for_connection(request: &Head<'_>) -> bool {
+    let is_basic = |login: &[u8]| login.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
+    !request.values("proxy-authorization").all(is_basic)
 }
 
-impl Asker {
+/// The keys under which a verdict is remembered. Both cover the client's address and its Basic credentials, because
+/// the central proxy's rules can depend on either.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Scope {
+    /// Covers all requests to the same scheme, host and port. It is used for permissions and login challenges.
+    pub(super) server: KeyHash,
+    /// Covers one URL. It is used for other refusals, whose page or redirect can be specific to that URL.
+    url: KeyHash,
+}
+
+impl Scope {
     pub(super) fn of(request: &Head<'_>, client: IpAddr) -> Self {
-        match request.values("proxy-authorization").next() {
-            None => Self::Known(KeyHash::of(client.to_string().as_bytes())),
-            Some(login) if login.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic ")) => {
-                Self::Known(KeyHash::of(login))
-            }
-            Some(_) => Self::Connection,
-        }
+        let (_, url, _) = request.request_line();
+        let server: Vec<_> = url.split(|byte| *byte == b'/').take(3).collect();
+        let login = request.values("proxy-authorization").next().filter(|_| !is_for_connection(request));
+        let client = client.to_string();
+        let key = |target: &[u8]| KeyHash::of(&[client.as_bytes(), login.unwrap_or_default(), target].join(&b'\n'));
+        Self { server: key(&server.join(&b'/')), url: key(url) }
     }
 }
 
@@ -85,24 +105,29 @@ pub(super) struct Verdicts {
 
 impl Verdicts {
     pub(super) fn new(clock: Clock) -> Self {
-        Self { known: Cache::new(ASKERS_MAX), clock }
+        Self { known: Cache::new(VERDICTS_MAX), clock }
     }
 
-    pub(super) fn get(&self, asker: &KeyHash) -> Option<Verdict> {
-        let (at, verdict) = self.known.get(asker)?;
-        let lasts = if verdict == Verdict::Permitted { PERMITTED } else { REFUSED };
-        (self.clock.now().since(at) < lasts).then_some(verdict)
+    pub(super) fn get(&self, scope: &Scope) -> Option<Verdict> {
+        [scope.url, scope.server].iter().find_map(|key| {
+            let (at, verdict) = self.known.get(key)?;
+            let lasts = if verdict == Verdict::Permitted { PERMITTED } else { REFUSED };
+            (self.clock.now().since(at) < lasts).then_some(verdict)
+        })
     }
 
-    pub(super) fn remember(&self, asker: KeyHash, verdict: Verdict) {
-        // A digest's challenge is answered once.
-        let is_for_one = |answer: &Bytes| {
-            let challenges = Head::read(answer).map(|(head, _)| head.values("proxy-authenticate").collect::<Vec<_>>());
-            challenges.is_none_or(|all| all.iter().any(|one| one.to_ascii_lowercase().starts_with(b"digest")))
+    pub(super) fn remember(&self, scope: &Scope, verdict: Verdict) {
+        let is_digest = |challenge: &[u8]| challenge.to_ascii_lowercase().starts_with(b"digest");
+        let key = match &verdict {
+            Verdict::Permitted => scope.server,
+            Verdict::Refused(answer) => match Head::read(answer) {
+                // The nonce in a Digest challenge can be used only once.
+                Some((head, _)) if head.values("proxy-authenticate").any(is_digest) => return,
+                Some((head, _)) if head.status() == Some(407) => scope.server,
+                _ => scope.url,
+            },
         };
-        if !matches!(&verdict, Verdict::Refused(answer) if is_for_one(answer)) {
-            self.known.insert(asker, (self.clock.now(), verdict));
-        }
+        self.known.insert(key, (self.clock.now(), verdict));
     }
 }
 
@@ -152,32 +177,47 @@ mod tests {
         assert_eq!(question(&request), expected.as_bytes());
     }
 
-    #[test]
-    fn a_verdict_holds_for_a_user_or_an_address() {
-        let of = |fields: &str, last| {
-            let text = format!("GET http://a/x.deb HTTP/1.1\r\n{fields}\r\n");
-            Asker::of(&Head::read(text.as_bytes()).unwrap().0, IpAddr::from([192, 0, 2, last]))
-        };
-        let (user, machine) = ("Proxy-Authorization: basic eDp5\r\n", "Proxy-Authorization: Negotiate YII=\r\n");
-        assert!(of("", 1) != of("", 2) && of(user, 1) == of(user, 2));
-        assert_eq!(of(machine, 1), Asker::Connection);
+    fn scope(url: &str, headers: &str, host: u8) -> Scope {
+        let text = format!("GET {url} HTTP/1.1\r\n{headers}\r\n");
+        Scope::of(&Head::read(text.as_bytes()).unwrap().0, IpAddr::from([192, 0, 2, host]))
+    }
 
+    #[test]
+    fn permission_covers_one_login_address_and_server() {
+        let verdicts = Verdicts::new(Clock::manual(Timestamp(0)));
+        let login = "Proxy-Authorization: basic eDp5\r\n";
+        verdicts.remember(&scope("http://a/x.deb", login, 1), Verdict::Permitted);
+        assert_eq!(verdicts.get(&scope("http://a/y.deb", login, 1)), Some(Verdict::Permitted));
+        for other in [
+            scope("http://b/x.deb", login, 1),
+            scope("http://a:81/x.deb", login, 1),
+            scope("http://a/x.deb", login, 2),
+            scope("http://a/x.deb", "", 1),
+        ] {
+            assert_eq!(verdicts.get(&other), None);
+        }
+        assert!(is_for_connection(&head("GET http://a/ HTTP/1.1\r\nProxy-Authorization: Negotiate YII=\r\n\r\n")));
+    }
+
+    #[test]
+    fn response_decides_what_a_verdict_covers_until_it_expires() {
         let clock = Clock::manual(Timestamp(0));
         let verdicts = Verdicts::new(clock.clone());
-        let refused = |challenge: &str| {
-            let answer = format!("HTTP/1.1 407 Who\r\nProxy-Authenticate: {challenge}\r\nContent-Length: 1\r\n\r\n!");
-            Verdict::of(answer.into()).unwrap()
-        };
-        for (verdict, is_remembered) in [
-            (Verdict::of("HTTP/1.1 504 Gateway Timeout\r\n\r\n".into()).unwrap(), true),
-            (refused("Basic realm=\"a\""), true),
-            (refused("Digest nonce=\"a\""), false),
+        let (url, neighbour) = (scope("http://a/x.deb", "", 1), scope("http://a/y.deb", "", 1));
+        for (response, is_permitted, covered) in [
+            ("504 Gateway Timeout", true, [true, true]),
+            ("206 Partial Content", true, [true, true]),
+            ("407 Who\r\nProxy-Authenticate: Basic realm=\"a\"", false, [true, true]),
+            ("407 Who\r\nProxy-Authenticate: Digest nonce=\"a\"", false, [false, false]),
+            ("403 Forbidden", false, [true, false]),
+            ("302 Found\r\nLocation: http://example.org/blocked", false, [true, false]),
         ] {
-            let asker = KeyHash::of(format!("{verdict:?}").as_bytes());
-            verdicts.remember(asker, verdict.clone());
-            assert_eq!(verdicts.get(&asker), Some(verdict).filter(|_| is_remembered));
+            let verdict = Verdict::of(format!("HTTP/1.1 {response}\r\n\r\n").into()).unwrap();
+            assert_eq!(verdict == Verdict::Permitted, is_permitted, "{response}");
+            verdicts.remember(&url, verdict);
+            assert_eq!([url, neighbour].map(|scope| verdicts.get(&scope).is_some()), covered, "{response}");
             clock.advance(PERMITTED);
-            assert_eq!(verdicts.get(&asker), None);
+            assert_eq!(verdicts.get(&url), None);
         }
     }
 }

@@ -18,21 +18,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
 use super::client::ClientService;
 use crate::config;
-use crate::fault::Fault;
+use crate::content::KeyHash;
+use crate::fault::{Cause, Fault};
 use crate::os::sendfile::SendfileStream;
 use crate::os::tasks;
 pub use central::Central;
 use exchange::Exchange;
 use guest::{Guest, Served};
 use head::Head;
-use login::{Answer, Asker, Verdict, Verdicts};
+use login::{Answer, Scope, Verdict, Verdicts};
 use package::is_package;
 use relay::{End, Relay};
 
@@ -45,8 +46,12 @@ const REQUEST_PATIENCE: Duration = Duration::from_secs(300);
 /// A client that takes nothing of its answer for so long is gone.
 const UNREAD_MAX: Duration = Duration::from_secs(600);
 
-/// A client that is refused has this long to read why.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// How long a node that is stopping waits for a client to close its side of a finished connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of bytes that are read and discarded after `CLOSE_TIMEOUT`. It covers pipelined requests, but not a
+/// large upload.
+const DISCARDED_MAX: u64 = 1024 * 1024;
 
 pub struct Front {
     service: Arc<ClientService>,
@@ -111,8 +116,8 @@ struct Connection<'a> {
     guest: Option<Guest>,
     /// Somebody has logged in for this connection alone.
     has_own_login: bool,
-    /// The central proxy permits packages to this connection.
-    is_known: bool,
+    /// The scope (`Scope::server`) for which the central proxy last permitted this connection's own login.
+    permitted: Option<KeyHash>,
     unfinished: Option<OwnedSemaphorePermit>,
 }
 
@@ -138,7 +143,7 @@ impl<'a> Connection<'a> {
             central: None,
             guest: None,
             has_own_login: false,
-            is_known: false,
+            permitted: None,
             unfinished,
         })
     }
@@ -147,29 +152,56 @@ impl<'a> Connection<'a> {
         loop {
             let wanted = tokio::select! {
                 wanted = timeout(REQUEST_PATIENCE, self.next()) => wanted,
-                _ = stop.wait_for(|stop| *stop) => return,
+                _ = stop.wait_for(|stop| *stop) => break,
             };
             let goes_on = match wanted {
                 Ok(Some(Wanted::Request(request))) => self.answer(request).await,
+                Ok(Some(Wanted::Unclear(_))) if self.front.central.labels_requests() => {
+                    self.refuse(&ambiguous_request()).await
+                }
                 Ok(Some(Wanted::Unclear(bytes))) => self.pass_on(bytes, Exchange::opaque()).await,
-                Ok(None) | Err(_) => return,
+                Ok(None) | Err(_) => false,
             };
             if !goes_on {
-                return;
+                break;
             }
+        }
+        self.close().await;
+    }
+
+    /// Closes the client's connection in stages (RFC 9112, section 9.6). Closing a socket with unread input resets the
+    /// connection, which discards the part of the last response that a slow client has not received yet.
+    async fn close(mut self) {
+        self.central = None;
+        let client = &mut self.client;
+        let half_close = async {
+            client.shutdown().await?;
+            copy(client, &mut sink()).await
+        };
+        if timeout(CLOSE_TIMEOUT, half_close).await.is_err() {
+            self.unfinished = None;
+            let _ = timeout(REQUEST_PATIENCE, copy(&mut self.client.take(DISCARDED_MAX), &mut sink())).await;
         }
     }
 
-    /// Waits for the next request. None when the client leaves, or the central proxy closes its connection: so it would do with the client's.
+    /// Waits for the next request. Returns `None` when the client leaves, or when the central proxy closes a connection
+    /// that carries the client's login: the client must then reconnect and log in again.
     async fn next(&mut self) -> Option<Wanted> {
         let mut begun = Vec::new();
         loop {
-            let has_come = tokio::select! {
-                read = self.client.read_buf(&mut begun) => read.is_ok_and(|read| read > 0),
-                () = speaks(self.central.as_mut()) => false,
+            let read = tokio::select! {
+                // A pipelined request must not be sent over a connection that is already closed.
+                biased;
+                () = speaks(self.central.as_mut()) => None,
+                read = self.client.read_buf(&mut begun) => Some(read),
             };
-            if !has_come {
-                return None;
+            match read {
+                None if !self.has_own_login => {
+                    self.central = None;
+                    continue;
+                }
+                Some(Ok(1..)) => {}
+                _ => return None,
             }
             if let Some((_, len)) = Head::read(&begun) {
                 let request = Bytes::from(begun);
@@ -190,13 +222,14 @@ impl<'a> Connection<'a> {
         if self.front.central.leads_in_a_circle(&head, self.here.ip()) {
             return self.refuse(&Central::circle(self.peer.ip())).await;
         }
-        self.has_own_login |= Asker::of(&head, self.peer.ip()) == Asker::Connection;
+        self.has_own_login |= login::is_for_connection(&head);
         if is_package(&head) {
             // Boxed, since they are large, and tunnels need none of it.
             if self.front.verdicts.is_some()
                 && let Verdict::Refused(answer) = Box::pin(self.verdict(&head)).await
             {
-                return self.client.write_all(&answer).await.is_ok();
+                let (response, is_reusable) = login::refusal_for(&head, &answer);
+                return self.client.write_all(response).await.is_ok() && is_reusable;
             }
             match Box::pin(self.serve_package(&request)).await {
                 Served::Kept => return true,
@@ -204,9 +237,12 @@ impl<'a> Connection<'a> {
                 Served::Not => {}
             }
         }
-        let exchange = Exchange::of(&head);
-        let request = self.front.central.signed(request, self.peer.ip());
-        self.pass_on(request, exchange).await
+        let exchange =
+            if self.front.central.labels_requests() { Exchange::strict(&head) } else { Some(Exchange::of(&head)) };
+        match exchange {
+            Some(exchange) => self.pass_on(request, exchange).await,
+            None => self.refuse(&ambiguous_request()).await,
+        }
     }
 
     async fn serve_package(&mut self, request: &Bytes) -> Served {
@@ -217,36 +253,36 @@ impl<'a> Connection<'a> {
 
     /// Would the central proxy serve this request?
     async fn verdict(&mut self, request: &Head<'_>) -> Verdict {
-        let Some(verdicts) = self.front.verdicts.as_ref().filter(|_| !self.is_known) else { return Verdict::Permitted };
-        let asker = match Asker::of(request, self.peer.ip()) {
-            Asker::Known(asker) if !self.has_own_login => Some(asker),
-            _ => None,
+        let Some(verdicts) = &self.front.verdicts else { return Verdict::Permitted };
+        let scope = Scope::of(request, self.peer.ip());
+        let remembered = match self.has_own_login {
+            true => (self.permitted == Some(scope.server)).then_some(Verdict::Permitted),
+            false => verdicts.get(&scope),
         };
-        if let Some(verdict) = asker.as_ref().and_then(|asker| verdicts.get(asker)) {
+        if let Some(verdict) = remembered {
             return verdict;
         }
-        let question = self.front.central.signed(login::question(request), self.peer.ip());
-        let answer = self.ask(question).await;
+        let answer = self.ask(login::question(request)).await;
         let verdict = match answer.and_then(|answer| Verdict::of(answer).ok_or_else(|| self.front.central.silence())) {
             Ok(verdict) => verdict,
             Err(fault) => return Verdict::Refused(self.page(&fault).into()),
         };
-        match asker {
-            Some(asker) => verdicts.remember(asker, verdict.clone()),
-            None => self.is_known = verdict == Verdict::Permitted,
+        match self.has_own_login {
+            true => self.permitted = (verdict == Verdict::Permitted).then_some(scope.server),
+            false => verdicts.remember(&scope, verdict.clone()),
         }
         verdict
     }
 
     /// The answer of the central proxy, or as much of it as is of use.
     async fn ask(&mut self, question: Bytes) -> Result<Bytes, Fault> {
-        let first = self.reach().await?;
-        let Some(central) = &mut self.central else { return Ok(Bytes::new()) };
         let mut exchange = Head::read(&question).map_or_else(Exchange::opaque, |(head, _)| Exchange::of(&head));
-        let (mut answer, first) = (Answer::default(), [first.as_bytes(), &question].concat());
-        let mut relay = Relay::new(&mut answer, central, first.into());
+        let first = self.reach(question).await?;
+        let Some(central) = &mut self.central else { return Ok(Bytes::new()) };
+        let mut answer = Answer::default();
+        let mut relay = Relay::new(&mut answer, central, first);
         let asked = timeout(central::PATIENCE, relay.exchange(&mut exchange)).await;
-        // Nothing else needs it, unless it has a login. If it were kept, the client's would end with it while packages come.
+        // The connection to the central proxy is worth keeping only if it carries a login.
         if !self.has_own_login || !matches!(asked, Ok(End::Next(_))) {
             self.central = None;
         }
@@ -256,9 +292,8 @@ impl<'a> Connection<'a> {
     /// Has the central proxy answer; false when nothing can follow.
     async fn pass_on(&mut self, request: Bytes, mut exchange: Exchange) -> bool {
         let is_new = self.central.is_none();
-        let first = match self.reach().await {
-            Ok(first) if first.is_empty() => request,
-            Ok(first) => [first.as_bytes(), &request].concat().into(),
+        let first = match self.reach(request).await {
+            Ok(first) => first,
             Err(fault) => return self.refuse(&fault).await,
         };
         let Some(central) = &mut self.central else { return false };
@@ -272,6 +307,8 @@ impl<'a> Connection<'a> {
                 self.unfinished = None;
                 relay.open().await;
             }
+            End::Ambiguous if relay.has_answered => relay.finish().await,
+            End::Ambiguous => return self.refuse(&ambiguous_request()).await,
             End::Closed => {}
         }
         if is_new && !relay.has_answered && !relay.has_left {
@@ -280,38 +317,45 @@ impl<'a> Connection<'a> {
         false
     }
 
-    /// Connects with the central proxy unless that has been done; returns what it has to be told first.
-    async fn reach(&mut self) -> Result<String, Fault> {
-        if self.central.is_some() {
-            return Ok(String::new());
-        }
-        let stream = self.front.central.connect().await?;
-        prepare(&stream);
+    /// Connects to the central proxy if necessary. Returns the bytes to send for `request`, which include the client's
+    /// address.
+    async fn reach(&mut self, request: Bytes) -> Result<Bytes, Fault> {
+        let central = &self.front.central;
+        let (stream, is_new) = match self.central.take() {
+            Some(stream) => (stream, false),
+            None => (central.connect().await.inspect(prepare)?, true),
+        };
+        let outgoing = stream.local_addr().map_err(|_| central.silence())?.ip().to_canonical();
         self.central = Some(stream);
-        Ok(self.front.central.introduction(self.peer, self.here))
+        let (client, here) = central::reported_addresses(self.peer, self.here, outgoing);
+        let request = central.signed(request, client.ip());
+        Ok(if is_new { [central.introduction(client, here).as_bytes(), &request].concat().into() } else { request })
     }
 
-    /// Says why there is no answer, which ends the connection.
+    /// Sends an error page. Always returns false, because the page ends the connection.
     async fn refuse(&mut self, fault: &Fault) -> bool {
         let page = self.page(fault);
-        let talk = async {
-            self.client.write_all(page.as_bytes()).await?;
-            self.client.shutdown().await?;
-            // Unread bytes would take the answer with them when the connection is closed.
-            tokio::io::copy(&mut self.client, &mut tokio::io::sink()).await
-        };
-        let _ = timeout(FAREWELL, talk).await;
+        let _ = self.client.write_all(page.as_bytes()).await;
         false
     }
 
     fn page(&self, fault: &Fault) -> String {
         let service = &self.front.service;
-        service.telemetry.failed(service.clock.now(), "the central proxy", fault);
+        if !matches!(fault.cause, Cause::BadRequest { .. }) {
+            service.telemetry.failed(service.clock.now(), "the central proxy", fault);
+        }
         let status = fault.http_status();
         let text = format!("{status}\n\nimirror {}: {fault}\n", service.name);
         let fields = "Content-Type: text/plain; charset=utf-8\r\nConnection: close";
         format!("HTTP/1.1 {status}\r\n{fields}\r\nContent-Length: {}\r\n\r\n{text}", text.len())
     }
+}
+
+fn ambiguous_request() -> Fault {
+    Fault::bad_request(
+        "the request is not valid HTTP/1.1, or its length is ambiguous. Check for folded header lines, \
+         conflicting Content-Length and Transfer-Encoding headers, and malformed chunks",
+    )
 }
 
 /// Ready when the central proxy closes its connection between two requests, or says something that nobody has asked for.

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::exchange::Exchange;
 
@@ -35,7 +35,9 @@ pub(super) enum End {
     Next(Bytes),
     /// From now on all bytes go through.
     Open,
-    /// One of the two has closed its connection.
+    /// A strict exchange has lost track of where its messages end.
+    Ambiguous,
+    /// One of the two has closed its connection, or has announced that it will.
     Closed,
 }
 
@@ -75,7 +77,9 @@ where
         let mut next = Bytes::new();
         poll_fn(|cx| {
             if self.poll_down(cx, |bytes| exchange.received(bytes)).is_ready() {
-                return Poll::Ready(End::Closed);
+                // The central proxy's idle timeout can expire while a slow client is still reading the response.
+                let goes_on = exchange.permits_next() && self.is_sending && !self.has_left;
+                return Poll::Ready(if goes_on { End::Next(std::mem::take(&mut next)) } else { End::Closed });
             }
             // It is listened to as long as it is silent: so it is noticed when it leaves.
             if next.is_empty()
@@ -83,13 +87,16 @@ where
             {
                 next = others;
             }
+            if exchange.is_open() && exchange.is_strict() {
+                return Poll::Ready(End::Ambiguous);
+            }
             if exchange.is_open() {
                 self.to_central = [&self.to_central[..], &next].concat().into();
                 return Poll::Ready(End::Open);
             }
             let is_sent = self.to_central.is_empty() || send(cx, &mut self.to_central, self.central).is_ready();
             match exchange.is_complete() && is_sent && self.to_client.is_empty() {
-                true if self.is_sending => Poll::Ready(End::Next(std::mem::take(&mut next))),
+                true if self.is_sending && exchange.permits_next() => Poll::Ready(End::Next(std::mem::take(&mut next))),
                 true => Poll::Ready(End::Closed),
                 false if self.has_left => Poll::Ready(End::Closed),
                 false => Poll::Pending,
@@ -108,6 +115,12 @@ where
             if self.has_left { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
+    }
+
+    /// Sends nothing more to the central proxy, and forwards the rest of its response.
+    pub(super) async fn finish(&mut self) {
+        let _ = self.central.shutdown().await;
+        poll_fn(|cx| self.poll_down(cx, |_| {})).await;
     }
 
     /// Ready when the central proxy has closed its connection, or nobody wants to hear it any more.
