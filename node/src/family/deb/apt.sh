@@ -11,6 +11,7 @@ apt_files() {
   write "$HERE/apt/transport.pl" 644 program apt.pl
   for scheme in http https; do write "$HERE/apt/$scheme" 755 apt_starter "$scheme"; done
   write /etc/apt/apt.conf.d/imirror.conf 644 apt_settings
+  write /etc/apt/apt.conf.d/00-imirror.conf 644 apt_defaults
 }
 
 # apt's own transport takes over where ours is damaged, or perl does not run, as in the middle of an upgrade.
@@ -32,6 +33,15 @@ apt_settings() {
 #x-apt-configure-index "$HERE/apt/https";
 Dir::Bin::Methods::http "/../../../../../../../..$HERE/apt/http";
 Dir::Bin::Methods::https "/../../../../../../../..$HERE/apt/https";
+END
+}
+
+# apt reads this file first, so the administrator's own settings override it. The number is $QUEUE in apt.pl.
+apt_defaults() {
+  cat <<END
+// $OURS; $SELF --undo deletes it.
+// The number of requests that apt hands to a transport at once. The imirror transport pipelines that many only to a node.
+Acquire::Max-Pipeline-Depth "32";
 END
 }
 
