@@ -44,13 +44,14 @@ in_files() ( # lines `ID` and `ID.KEY`
 )
 
 replies=''
-get cacheonly cachedir user_agent max_parallel_downloads reposdir
+get cacheonly cachedir user_agent reposdir
 call get vars '"name":"basearch"'
 replies=$replies$reply$newline
 main=$(values)
 case $main in *cacheonly=none*) ;; *) exit ;; esac
 replies=''
-get '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' '*.fastestmirror'
+get '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' '*.fastestmirror' \
+  '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle'
 written=$newline$(in_files)$newline
 for id in $(values | sed -n 's/\.enabled=1$//p'); do
   for list in metalink mirrorlist; do
@@ -67,6 +68,8 @@ done
   while read -r id key new; do
     # If the command line says where a repository is, that counts, and all that dnf has read.
     [ "$id" != "$kept" ] || continue
+    # Such a repository bypasses the node, so the limit must not be raised. These lines come last.
+    [ -z "$kept" ] || [ "$key" != max_parallel_downloads ] || continue
     call set conf "\"key\":\"$id.$key\",\"value\":\"$new\""
     node=${new#http://}
     case $key:$reply in baseurl:*"/${node%%/*}"* | [!b]*) ;; *) kept=$id ;; esac

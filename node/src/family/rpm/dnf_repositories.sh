@@ -5,7 +5,11 @@
 set -f
 newline='
 '
-basearch='' cachedir='' max_parallel_downloads=3
+basearch='' cachedir=''
+# dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
+DEFAULT_DOWNLOADS=3
+# More parallel downloads hide the round trips between the node and a distant mirror.
+NODE_DOWNLOADS=15
 
 sections() { # COMMAND: runs it at the end of each
   id=''
@@ -17,6 +21,7 @@ sections() { # COMMAND: runs it at the end of each
         id=${line#?}
         id=${id%?}
         baseurl='' metalink='' mirrorlist='' proxy='' is_private='' gpgcheck='' repo_gpgcheck='' enabled=1 fastestmirror=0
+        max_parallel_downloads='' is_limited=''
         ;;
       *=*)
         value=${line#*=}
@@ -38,6 +43,8 @@ sections() { # COMMAND: runs it at the end of each
       *:cachedir) cachedir=$value ;;
       *:user_agent) user_agent=$value ;;
       *:max_parallel_downloads) max_parallel_downloads=$value ;;
+      "$DEFAULT_DOWNLOADS":max_downloads_per_mirror | 0:throttle | 0.0*:throttle) ;;
+      *:max_downloads_per_mirror | *:throttle) is_limited=yes ;;
     esac
   done
   [ -z "$id" ] || "$1"
@@ -46,7 +53,7 @@ sections() { # COMMAND: runs it at the end of each
 repository() {
   [ "$enabled" = 1 ] || return 0
   # A blank ends the ID in our lines.
-  case $id in *[[:space:]]*) return 0 ;; esac
+  case $id in *[[:space:]]*) echo '- direct' && return 0 ;; esac
   [ -n "$an_hour" ] || { an_hour=$(said_within 60) ten_minutes=$(said_within 10); }
   changes='' at=''
   case $proxy in
@@ -66,13 +73,18 @@ change() { # KEY VALUE
   changes="$changes$id $1 $2$newline"
 }
 
-print_changes() { # in one piece: those of others are printed at the same time
-  if [ -n "$at" ]; then
-    # dnf takes three files at a time from one server, and more from the next.
-    urls=$at downloads=3 why="comes from $node"
-    while [ "$downloads" -lt "$max_parallel_downloads" ]; do urls=$urls,$at downloads=$((downloads + 3)); done
-    for url in $own; do urls=$urls,$url; done
-    change baseurl "$urls"
+# Prints one repository's part of the plan, in one piece, because others are printed at the same time. Besides `ID KEY VALUE`, a plan has the lines
+#   ID cached LIMIT list|urls URL MIRROR…  the repository's `max_parallel_downloads`, the source of its mirrors, and its URL at the node
+#   ID direct                              the repository bypasses the node
+#   ID limited                             the administrator has chosen the repository's limits, or they are unknown
+print_changes() {
+  if [ -z "$at" ]; then
+    case $list:$own in :file:*' '*) change direct '' ;; :file:*) ;; *) change direct '' ;; esac
+  else
+    why="comes from $node" kind=urls
+    [ -z "$list" ] || kind=list
+    [ "$is_limited$max_parallel_downloads" = $DEFAULT_DOWNLOADS ] || change limited ''
+    change cached "${max_parallel_downloads:-$DEFAULT_DOWNLOADS} $kind $at $own"
     change metalink ''
     change mirrorlist ''
     # It would measure all servers, and might put another before the node.
@@ -80,6 +92,43 @@ print_changes() { # in one piece: those of others are printed at the same time
   fi
   [ -z "${IMIRROR_CHECK:-}" ] || echo "imirror: $id $why" >&2
   printf %s "$changes"
+}
+
+# Turns the plan on standard input into the output of this program. dnf has one limit for all repositories, and it opens up to three
+# connections for each base URL. With `raise`, this function therefore fails unless every download goes to the node, and every mirror is the
+# fallback of only one repository. A mirror then receives no more than three connections even if the node fails during the run.
+apply_plan() { # [raise]
+  hosts=' ' limits=''
+  while read -r id key value; do
+    case $key in
+      '') ;;
+      direct | limited) [ -z "$1" ] || return ;;
+      cached)
+        # shellcheck disable=SC2086
+        print_base_urls "$1" $value || return
+        [ -z "$1" ] || limits="$limits$id max_parallel_downloads $NODE_DOWNLOADS$newline"
+        ;;
+      *) printf '%s %s %s\n' "$id" "$key" "$value" ;;
+    esac
+  done
+  printf %s "$limits"
+}
+
+print_base_urls() { # raise|'' LIMIT list|urls URL MIRROR…
+  raise=$1 limit=$2 kind=$3 at=$4
+  shift 4
+  [ -z "$raise" ] || limit=$NODE_DOWNLOADS
+  urls=$at downloads=$DEFAULT_DOWNLOADS count=0
+  while [ "$downloads" -lt "$limit" ]; do urls=$urls,$at downloads=$((downloads + DEFAULT_DOWNLOADS)); done
+  for url; do
+    [ "$kind$count" != list3 ] || break
+    host=${url#*://}
+    host=${host%%[:/]*}
+    case $raise:$hosts in raise:*" $host "*) if [ "$kind" = list ]; then continue; else return 1; fi ;; esac
+    urls=$urls,$url hosts="$hosts$host " count=$((count + 1))
+  done
+  printf '%s baseurl %s\n' "$id" "$urls"
+  [ "$count" -gt 0 ] || [ $# = 0 ]
 }
 
 # Sets $original, the URL by which dnf knows the repository, and $own, those by which it is there without a node. Or $why it stays as it is.
@@ -176,10 +225,10 @@ locate() { # AT_NODE URL: where the node has it, in $at, and what is before and 
   query=${at#"$place"} place=${place%/}
 }
 
-# Only plain URLs get from an answer into dnf's settings.
+# Only plain URLs get from a response into dnf's settings. A repository uses three of them, which `print_base_urls` chooses.
 mirrors() {
   printf '%s\n' "$answer" | tr -d '\r' | sed "s/\$basearch/$basearch/" |
-    sed -n '/^https\{0,1\}:\/\/[A-Za-z0-9.-]\{1,\}\(:[0-9]\{1,5\}\)\{0,1\}\/[A-Za-z0-9._~%:+/-]*$/p' | sed 3q | tr '\n' ' '
+    sed -n '/^https\{0,1\}:\/\/[A-Za-z0-9.-]\{1,\}\(:[0-9]\{1,5\}\)\{0,1\}\/[A-Za-z0-9._~%:+/-]*$/p' | sed 20q | tr '\n' ' '
 }
 
 # dnf asks its proxy for everything.
@@ -206,5 +255,6 @@ fetches_nothing() { # PROCESS
 ! fetches_nothing "$1" || exit 0
 an_hour='' bases=$(cat "$HERE/bases" 2>/dev/null)
 find_node
-sections repository
-wait
+plan=$(sections repository; wait)
+changes=$(printf '%s\n' "$plan" | apply_plan raise) || changes=$(printf '%s\n' "$plan" | apply_plan '')
+[ -z "$changes" ] || printf '%s\n' "$changes"
