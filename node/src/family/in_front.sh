@@ -29,7 +29,8 @@ make_run_folder() { # NAME: a folder for this run, in $work. The package manager
 
 run_and_wait() { # COMMAND…: in this process group and with its signals, as if it had been started itself; for what is to be done after it
   stopped=''
-  trap 'stopped=yes; kill "$child"' HUP QUIT TERM
+  trap 'stopped=yes; kill "$child"' QUIT TERM
+  trap 'stopped=yes; kill -HUP "$child"' HUP
   trap 'stopped=yes; kill -INT "$child"' INT
   exec 3<&0
   "$@" <&3 3<&- &

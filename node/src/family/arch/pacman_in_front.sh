@@ -4,7 +4,7 @@
 # `CacheServer`, and wait for it at each package.)
 
 options() { # ARGUMENTS: what the run is for, in $flags, and which settings it reads
-  flags='' config='' root='' arch='' sysroot=''
+  flags='' config='' root='' arch='' sysroot='' noconfirm='' single_run=''
   while [ $# -gt 0 ]; do
     case $1 in
       --) break ;;
@@ -24,6 +24,9 @@ options() { # ARGUMENTS: what the run is for, in $flags, and which settings it r
       --arch=*) arch=${1#*=} ;;
       --arch) arch=$2 ;;
       --sysroot*) sysroot=yes ;;
+      --noconfirm) noconfirm=yes ;;
+      --confirm) noconfirm='' ;;
+      --debug*) single_run=yes ;;
       --*) ;;
       -*r*)
         root=${1#*r}
@@ -121,9 +124,56 @@ run() { # ARGUMENTS, of which `--config` has done its work
     esac
   done
   bypass_proxy
+  if can_run_twice "$@" && write_parallel_settings; then run_in_parallel "$@"; fi
   exec "$program" --config /dev/fd/3 "$@" 3<<END
 $settings
 END
+}
+
+# --- More parallel downloads hide the round trips between the node and a distant mirror. pacman has one limit for all servers, so a run with
+# a higher limit uses only the node. If a download fails, nothing has been installed yet, and pacman runs again with its mirrors and its own limit.
+
+PARALLEL_DOWNLOADS=16
+
+# A second run cannot read targets or replies from a pipe again. `--debug` prints the node's address even if no download has failed.
+can_run_twice() { # ARGUMENTS
+  case " $* " in *' - '*) return 1 ;; esac
+  [ -z "$single_run" ] && { [ -n "$noconfirm" ] || [ -t 0 ]; }
+}
+
+# Writes $work/pacman.conf. Fails if parallel downloads are off or already high enough, or if any download would bypass the node.
+write_parallel_settings() {
+  parallel='' is_cached='' limit=1
+  while IFS= read -r line; do
+    case $line in
+      \[*\]) is_cached='' ;;
+      '#+ '*) is_cached=yes ;;
+      'ParallelDownloads = '*) limit=${line#*= } line="ParallelDownloads = $PARALLEL_DOWNLOADS" ;;
+      "Server = http://$node/"* | 'Server = file:'*) ;;
+      'Server = '*) if [ -n "$is_cached" ]; then continue; else return 1; fi ;;
+      'CacheServer = '* | 'XferCommand = '*) return 1 ;;
+    esac
+    parallel="$parallel$line
+"
+  done <<END
+$settings
+END
+  [ "$limit" -gt 1 ] && [ "$limit" -lt $PARALLEL_DOWNLOADS ] && make_run_folder pacman && mkfifo "$work/stderr" &&
+    printf %s "$parallel" >"$work/pacman.conf"
+} 2>/dev/null
+
+# Exits with pacman's status, unless a download has failed. In every language, pacman's error message then contains the node's address.
+run_in_parallel() { # ARGUMENTS
+  (trap '' HUP TERM && exec tee "$work/errors") <"$work/stderr" >&2 &
+  run_and_wait "$program" --config "$work/pacman.conf" "$@" 2>"$work/stderr"
+  wait
+  trap - HUP INT QUIT TERM
+  has_failed=''
+  [ "$status" = 0 ] || [ -n "$stopped" ] || ! grep -qF -e "$node" "$work/errors" || has_failed=yes
+  rm -rf "$work"
+  [ -n "$has_failed" ] || exit "$status"
+  echo "imirror: A download from $node failed. Running pacman again with its own mirrors." >&2
+  is_node "$node" || exec "$program" ${config:+--config "$config"} "$@"
 }
 
 # --- For pamac's service: a copy of the list of mirrors, whose first line is ours. It is bound, and so written in place.
