@@ -1,0 +1,235 @@
+//! A client that has been set up sends more requests at once to a node, and never more than before to a mirror.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Condvar, Mutex, mpsc};
+use std::time::Duration;
+
+use imirror_tests::node::Node;
+use tempfile::TempDir;
+
+use crate::clients::run;
+use crate::setup::{APT_SETTINGS, Machine, System};
+
+/// Counts the package requests that have not received a response yet, whether they are pipelined or on separate connections.
+#[derive(Default)]
+struct Load {
+    /// Responses are held back until `peak` has reached this number. If it is zero, every package request fails.
+    expected: usize,
+    pending: usize,
+    peak: usize,
+    total: usize,
+}
+
+/// Serves the files of a directory by their names. It acts as a mirror or as a node.
+#[derive(Clone)]
+struct CountingServer {
+    address: String,
+    directory: PathBuf,
+    load: Arc<(Mutex<Load>, Condvar)>,
+}
+
+impl CountingServer {
+    fn start(directory: &Path) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let server = Self { address, directory: directory.to_owned(), load: Arc::default() };
+        let shared = server.clone();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let server = shared.clone();
+                std::thread::spawn(move || server.serve(&stream));
+            }
+        });
+        server
+    }
+
+    fn serve(&self, mut stream: &TcpStream) {
+        let (load, changed) = &*self.load;
+        let (queue, requests) = mpsc::channel();
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                for line in BufReader::new(stream).lines().map_while(Result::ok) {
+                    let Some(target) = line.strip_prefix("GET ").and_then(|rest| rest.split([' ', '?']).next()) else {
+                        continue;
+                    };
+                    let name = target.rsplit('/').next().unwrap().to_owned();
+                    let number = name.starts_with("package").then(|| {
+                        let mut load = load.lock().unwrap();
+                        load.pending += 1;
+                        load.total += 1;
+                        load.peak = load.peak.max(load.pending);
+                        changed.notify_all();
+                        load.total
+                    });
+                    queue.send((name, number)).unwrap();
+                }
+            });
+            for (name, number) in requests {
+                let mut body = match name.as_str() {
+                    "proxy.pac" => Some(b"FindProxyForURL".to_vec()),
+                    _ => std::fs::read(self.directory.join(name)).ok(),
+                };
+                if let Some(number) = number {
+                    // apt starts to pipeline after the first response.
+                    let is_held = |load: &mut Load| number > 1 && load.peak < load.expected;
+                    let (mut load, wait) =
+                        changed.wait_timeout_while(load.lock().unwrap(), Duration::from_secs(30), is_held).unwrap();
+                    if wait.timed_out() {
+                        load.expected = 1;
+                    }
+                    load.pending -= 1;
+                    body = body.filter(|_| load.expected > 0);
+                }
+                let status = if body.is_some() { "200 OK" } else { "404 Not Found" };
+                let body = body.unwrap_or_default();
+                let header = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len());
+                let _ = stream.write_all(&[header.as_bytes(), &body].concat());
+            }
+        });
+    }
+
+    fn expect_peak(&self, expected: usize) {
+        *self.load.0.lock().unwrap() = Load { expected, ..Load::default() };
+    }
+
+    fn peak(&self) -> usize {
+        self.load.0.lock().unwrap().peak
+    }
+}
+
+/// A mirror with 40 packages, a client that has been set up, and the server that the client takes for its node.
+struct Lab {
+    mirror: CountingServer,
+    node: CountingServer,
+    client: Machine,
+    download: &'static str,
+    _directory: TempDir,
+}
+
+impl Lab {
+    /// `build` creates the repository. In `files`, MIRROR is replaced with the mirror's address.
+    fn new(system: System, family: &str, build: &str, files: &[(&str, &str)], download: &'static str) -> Self {
+        let directory = TempDir::new().unwrap();
+        run(Command::new("sh").args(["-ec", build]).current_dir(directory.path()));
+        let (mirror, node) = (CountingServer::start(directory.path()), CountingServer::start(directory.path()));
+        let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("MIRROR", &mirror.address))).collect();
+        let client = Machine::of(system, &files);
+        let real = Node::start(&[&mirror.address], "");
+        client.sh(&format!(
+            "curl -fsS http://{}/-/setup | sh -s -- --family {family}; echo {} >/usr/local/lib/imirror/nodes",
+            real.address(),
+            node.address
+        ));
+        Self { mirror, node, client, download, _directory: directory }
+    }
+
+    /// Runs `change`, downloads all packages, and checks the highest number of simultaneous requests at each server.
+    fn assert_peaks(&self, change: &str, node: usize, mirror: usize) {
+        self.node.expect_peak(node);
+        self.mirror.expect_peak(mirror);
+        let output = self.client.sh(&format!("{change}\n{}", self.download));
+        assert_eq!(self.mirror.peak(), mirror, "{change}: {output}");
+        // A node that is expected to fail receives an unpredictable number of requests.
+        assert!(node == 0 || self.node.peak() == node, "{change}: {} at the node: {output}", self.node.peak());
+    }
+}
+
+const NO_NODE: &str = ": >/usr/local/lib/imirror/nodes";
+
+#[test]
+fn apt_deepens_only_its_pipeline_to_the_node() {
+    const BUILD: &str = r"for n in $(seq 40); do
+        echo $n >package$n.deb
+        printf 'Package: package%s\nVersion: 1\nArchitecture: all\nFilename: package%s.deb\nSize: %s\nSHA256: %s\n\n' \
+          $n $n $(wc -c <package$n.deb) $(sha256sum <package$n.deb | cut -c 1-64)
+        done >Packages";
+    const DOWNLOAD: &str = "rm -f /var/cache/apt/archives/*.deb; apt-get -q update
+        apt-get -qy --download-only install $(seq -f package%g 40)";
+    let set = |setting: &str| format!("echo 'Acquire::{setting};' >/etc/apt/apt.conf.d/01local");
+    for system in System::BOTH {
+        let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes] http://MIRROR/debian ./\n")];
+        let lab = Lab::new(system, "apt", BUILD, &files, DOWNLOAD);
+        lab.assert_peaks("", 32, 0);
+        for off in ["http::Pipeline-Depth 0", "http::127.0.0.1::Pipeline-Depth 0", "Max-Pipeline-Depth 1"] {
+            lab.assert_peaks(&set(off), 1, 0);
+        }
+        lab.assert_peaks(&set("http::example.org::Pipeline-Depth 0"), 32, 0);
+        lab.assert_peaks(NO_NODE, 0, 10);
+        lab.assert_peaks(&set("http::Pipeline-Depth 50"), 0, 10);
+    }
+}
+
+#[test]
+fn dnf_raises_parallel_downloads_only_to_the_node() {
+    const BUILD: &str = r#"{
+        printf 'Name: all\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n%%description\ntest\n'
+        for n in $(seq 40); do printf '%%package -n package%s\nSummary: test\n%%description -n package%s\ntest\n%%files -n package%s\n' $n $n $n; done
+        } >all.spec
+        rpmbuild -bb --quiet --define "_topdir $PWD/build" all.spec; mv build/RPMS/*/* .; createrepo_c -q .; cp repodata/* ."#;
+    const DOWNLOAD: &str = "rm -rf /var/cache/dnf /var/cache/libdnf5
+        dnf -y --releasever=1 $options install --downloadonly 'package*'";
+    for system in System::BOTH {
+        let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\ngpgcheck=0\nbaseurl=http://MIRROR/rpm\n")];
+        let lab = Lab::new(system, "dnf", BUILD, &files, DOWNLOAD);
+        lab.assert_peaks("", 15, 0);
+        lab.assert_peaks("options=--setopt=max_parallel_downloads=1", 1, 0);
+        // The node fails during the run.
+        lab.assert_peaks("", 0, 3);
+    }
+}
+
+#[test]
+fn dnf_keeps_its_limit_if_a_mirror_could_receive_more_connections() {
+    let files = [("/etc/yum.repos.d/lab.repo", "")];
+    let lab = Lab::new(System::Stable, "dnf", "echo '<repomd' >repomd.xml", &files, "");
+    let plan = |second: &str| {
+        let section = |id| format!("[{id}]\nmax_parallel_downloads=3\n");
+        lab.client.sh(&format!(
+            "/usr/local/lib/imirror/dnf-repositories <<'END'\n{}baseurl=http://a.example.org/a\n{}{second}\nEND\n",
+            section("a"),
+            section("b")
+        ))
+    };
+    // The stand-in for the node serves this list for every upstream server.
+    let list = ["a", "b", "c", "d", "e"].map(|host| format!("http://{host}.example.org/b\n")).concat();
+    std::fs::write(lab.node.directory.join("mirrors"), list).unwrap();
+    for (second, raised) in [
+        ("baseurl=http://b.example.org/b", 2),
+        ("baseurl=file:///srv/b", 1),
+        ("baseurl=http://b.example.org/b\nenabled=0", 1),
+        ("baseurl=http://a.example.org/b", 0),
+        ("baseurl=http://b.example.org/b\nusername=me", 0),
+        ("baseurl=http://b.example.org/b\nmax_downloads_per_mirror=1", 0),
+        ("baseurl=http://b.example.org/b\nthrottle=1000", 0),
+        ("mirrorlist=http://example.org/mirrors", 2),
+    ] {
+        let plan = plan(second);
+        assert_eq!(plan.matches("max_parallel_downloads 15").count(), raised, "{second}: {plan}");
+        assert!(raised == 0 || plan.matches(",http://a.example.org/").count() == 1, "{second}: {plan}");
+    }
+}
+
+#[test]
+fn pacman_raises_parallel_downloads_only_to_the_node() {
+    const BUILD: &str = r"for n in $(seq 40); do
+        file=package$n-1-1-any.pkg.tar.gz; echo $n >$file; mkdir package$n-1-1
+        printf '%%FILENAME%%\n%s\n\n%%NAME%%\npackage%s\n\n%%VERSION%%\n1-1\n\n%%CSIZE%%\n%s\n\n%%ARCH%%\nany\n\n' \
+          $file $n $(wc -c <$file) >package$n-1-1/desc
+        done; bsdtar -czf lab.db package*-1-1; tar -czf private.db -T /dev/null";
+    const DOWNLOAD: &str = "rm -f /var/cache/pacman/pkg/*; pacman -Syw --noconfirm $(seq -f package%g 40)";
+    const SETTINGS: &str =
+        "[options]\nArchitecture = auto\nSigLevel = Never\nParallelDownloads = 5\n[lab]\nServer = http://MIRROR/arch\n";
+    for system in System::BOTH {
+        let lab = Lab::new(system, "pacman", BUILD, &[("/etc/pacman.conf", SETTINGS)], DOWNLOAD);
+        lab.assert_peaks("cp /etc/pacman.conf /original", 16, 0);
+        // The node fails during the run.
+        lab.assert_peaks("", 0, 5);
+        lab.assert_peaks("sed /Parallel/d /original >/etc/pacman.conf", 1, 0);
+        let private = format!("[private]\nServer = http://me:secret@{}/arch", lab.mirror.address);
+        lab.assert_peaks(&format!("echo '{private}' | cat /original - >/etc/pacman.conf"), 5, 0);
+        lab.assert_peaks(&format!("cp /original /etc/pacman.conf; {NO_NODE}"), 0, 5);
+    }
+}
