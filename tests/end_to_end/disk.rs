@@ -361,18 +361,24 @@ fn a_large_file_does_not_wait_until_all_the_small_ones_have_gone() {
     assert_eq!((origin.sent("/large_1.deb"), health(&node).0), (large.len(), 200), "{}", node.log());
 }
 
-#[test]
-fn a_node_with_a_full_disk_passes_on_what_another_one_has() {
-    let (origin, addresses) = (Origin::start(), [free_port(), free_port()]);
-    let mut holder = member(0, &addresses, &[origin.address()], "");
+/// Starts a site of two nodes, of which the second has a full disk.
+pub(crate) fn holder_and_full_node(origins: &[&str], configure: impl Fn(Node) -> Node) -> [Node; 2] {
+    let addresses = [free_port(), free_port()];
+    let [mut holder, full] = [0, 1].map(|place| configure(member(place, &addresses, origins, "")));
     holder.run();
-    let full = member(1, &addresses, &[origin.address()], "");
     let (namespace, cache) = (Namespace::new(), full.dir().join("cache"));
     namespace.mount_memory(&cache, "size=32m");
     let mut full = full.inside(namespace);
     full.run();
     [&holder, &full].into_iter().for_each(|node| node.wait_for(|| alive(node) == 2));
     full.namespace().shell("dd if=/dev/zero bs=1M of=\"$1\"/filler 2>/dev/null || :", &cache);
+    [holder, full]
+}
+
+#[test]
+fn a_node_with_a_full_disk_passes_on_what_another_one_has() {
+    let origin = Origin::start();
+    let [holder, full] = holder_and_full_node(&[origin.address()], |node| node);
     let body = content(1, 5_000_000);
     fetch(&origin, &holder, "/a_1.deb", &body);
     (0..2).for_each(|_| get(&origin, &full, "/a_1.deb", &body));

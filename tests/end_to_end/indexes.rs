@@ -3,11 +3,14 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::http::Answer;
+use imirror_tests::node::{Node, flip_byte, free_port};
 use imirror_tests::origin::{Origin, Page, Trouble};
 use imirror_tests::tls::Authority;
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
+
+use crate::disk::holder_and_full_node;
 
 /// Writes a wheel of one module; prints where the public index would have it, below `packages`.
 const WHEEL: &str = "
@@ -131,4 +134,97 @@ fn a_damaged_file_of_the_public_index_is_not_kept() {
     origin.put(&file, Page::new(bytes.clone()).with(Trouble::CutAt(200_000, 2)));
     assert_eq!(node.ask("GET", &target, &node.address(), &[]).body, bytes);
     assert!(Path::new(&node.objects()[0]).exists());
+}
+
+const PAGE: &str = "/simple/lab/";
+const ACCEPT_JSON: &str = "Accept: application/vnd.pypi.simple.v1+json";
+
+/// Requests `PAGE` of a plain HTTP index, as an installer does.
+fn get_page(node: &Node, index: &Origin, headers: &[&str]) -> Answer {
+    node.ask("GET", &format!("/{}{PAGE}", index.address()), &node.address(), headers)
+}
+
+fn index_with(page: Page) -> (Origin, Node) {
+    let index = Origin::start();
+    index.put(PAGE, page);
+    let node = Node::start(&[index.address()], "");
+    (index, node)
+}
+
+#[test]
+fn damaged_page_is_downloaded_again_in_the_same_request() {
+    // A short object is verified when it is opened, a long one while it is read.
+    for length in [1000, 500_000] {
+        let text = vec![b'x'; length];
+        let (index, mut node) = index_with(Page::new(text.clone()));
+        assert_eq!(get_page(&node, &index, &[ACCEPT_JSON]).status, 200);
+        node.stop();
+        flip_byte(&node.objects()[0], length as u64 - 1);
+        node.run();
+        for _ in 0..2 {
+            let got = get_page(&node, &index, &[ACCEPT_JSON]);
+            assert!(got.status == 200 && got.complete && got.body == text, "{length}: {}", got.status);
+        }
+        assert_eq!(index.sent(PAGE), 2 * length);
+    }
+}
+
+#[test]
+fn node_with_a_full_disk_serves_a_page_from_the_index_or_a_peer() {
+    let (index, text) = (Origin::start(), vec![b'x'; 200_000]);
+    index.put(PAGE, Page::new(text.clone()));
+    let [holder, full] = holder_and_full_node(&[index.address()], |node| node);
+    for node in [&holder, &full] {
+        assert!(get_page(node, &index, &[ACCEPT_JSON]).body == text);
+    }
+    index.set_down(true);
+    // The holder announces the page to its peers shortly after it has cached it.
+    full.wait_for(|| get_page(&full, &index, &[ACCEPT_JSON]).body == text);
+}
+
+#[test]
+fn purged_page_is_not_served_while_the_index_is_down() {
+    let (index, node) = index_with(Page::new(Vec::new()));
+    let forms = [ACCEPT_JSON, "User-Agent: pip/20.0"];
+    for form in forms {
+        index.put(PAGE, Page::new(form.into()));
+        assert_eq!(get_page(&node, &index, &[form]).status, 200);
+    }
+    assert!(node.command(&["purge", &index.url(PAGE)]).output().unwrap().status.success());
+    index.set_down(true);
+    for form in forms {
+        assert_ne!(get_page(&node, &index, &[form]).status, 200, "{form}");
+    }
+}
+
+#[test]
+fn page_beyond_a_limit_gets_502() {
+    // The 65 concatenated gzip members decompress to 65 MiB.
+    let member = Command::new("sh").args(["-c", "head -c 1048576 /dev/zero | gzip"]).output().unwrap().stdout;
+    let too_long = Page::new(member.repeat(65)).saying("Content-Encoding: gzip");
+    let too_deep = Page::new(format!("{{{}", "[".repeat(100)).into());
+    for (page, reason) in [(too_long, "after decompression"), (too_deep, "levels of JSON nesting")] {
+        let (index, node) = index_with(page);
+        let refused = get_page(&node, &index, &[ACCEPT_JSON]);
+        assert_eq!(refused.status, 502, "{reason}");
+        assert!(String::from_utf8_lossy(&refused.body).contains(reason), "{reason}");
+    }
+}
+
+#[test]
+fn page_requested_with_a_password_keeps_links_to_other_hosts() {
+    let other = "<a href='https://files.example.org/b.whl'>";
+    let (index, node) = index_with(Page::new(format!("<a href='/a.whl'>{other}").into()));
+    let got = get_page(&node, &index, &[ACCEPT_JSON, "Authorization: Basic bGFiOng="]);
+    assert_eq!(String::from_utf8(got.body).unwrap(), format!("<a href='/{}/a.whl'>{other}", index.address()));
+}
+
+#[test]
+fn client_that_accepts_only_html_gets_html() {
+    let (index, node) = index_with(Page::new("<html>".into()).saying("Content-Type: text/html"));
+    let html = "application/vnd.pypi.simple.v1+html";
+    for accept in [format!("Accept: {html}"), format!("{ACCEPT_JSON}; q=0, {html}")] {
+        assert_eq!(get_page(&node, &index, &[&accept]).field("content-type"), Some(html), "{accept}");
+    }
+    assert!(index.seen(PAGE).iter().all(|seen| seen.fields["accept"] == "text/html"));
 }

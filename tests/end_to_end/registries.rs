@@ -6,12 +6,13 @@ use std::process::{Command, Output};
 
 use imirror_tests::http::{Answer, Connection};
 use imirror_tests::netns::on_loopback_alone;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, flip_byte, free_port};
 use imirror_tests::registry::{Registry, Trouble};
 use imirror_tests::tls::Authority;
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
+use crate::disk::holder_and_full_node;
 use crate::site::{alive, member};
 
 /// Registries that the node trusts, and the folder with the certificate of their authority.
@@ -217,6 +218,111 @@ fn what_the_store_has_no_room_for_passes_through_whole() {
     let got = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
     assert!(got.complete && got.body == layer, "{} bytes", got.body.len());
     assert!(node.objects().is_empty());
+}
+
+#[test]
+fn damaged_manifest_is_downloaded_again_in_the_same_request() {
+    let world = World::new();
+    let registry = Registry::start(&world.authority);
+    let manifest = content(1, 50_000);
+    let digest = registry.store(manifest.clone());
+    let mut node = world.node(&[&registry]);
+    let path = format!("lab/a/manifests/{digest}");
+    assert_eq!(get(&node, &registry, &path).status, 200);
+    node.wait_for_objects(1);
+    node.stop();
+    flip_byte(&node.objects()[0], 20_000);
+    node.run();
+    for _ in 0..2 {
+        let got = get(&node, &registry, &path);
+        assert!(got.status == 200 && got.body == manifest, "{}", got.status);
+    }
+    assert_eq!(registry.sent(&digest), 2 * manifest.len());
+}
+
+#[test]
+fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
+    let world = World::new();
+    let registry = Registry::start(&world.authority);
+    let [manifest, _] = registry.push("lab/a:1", content(1, 1000));
+    let [holder, full] = holder_and_full_node(&registry.addresses(), |node| world.trusting(node));
+    let expected = get(&holder, &registry, "lab/a/manifests/1").body;
+    for reference in ["1", &manifest] {
+        let got = get(&full, &registry, &format!("lab/a/manifests/{reference}"));
+        assert_eq!((got.status, &got.body), (200, &expected));
+    }
+    registry.set_down(true);
+    // The holder announces the tag to its peers shortly after it has cached it.
+    full.wait_for(|| get(&full, &registry, "lab/a/manifests/1").body == expected);
+}
+
+#[test]
+fn oversized_manifest_is_refused_without_a_download() {
+    let world = World::new();
+    let registry = Registry::start(&world.authority);
+    let digest = registry.store(vec![b' '; 4 * 1024 * 1024 + 1]);
+    let node = world.node(&[&registry]);
+    let refused = get(&node, &registry, &format!("lab/a/manifests/{digest}"));
+    assert!(refused.status == 404 && reason(&refused).contains("a manifest of more than"), "{}", reason(&refused));
+    assert!(node.objects().is_empty());
+}
+
+#[test]
+fn purged_tag_is_not_served_while_the_registry_is_down() {
+    let world = World::new();
+    let registry = Registry::start(&world.authority);
+    registry.push("lab/a:1", content(1, 1000));
+    let node = world.node(&[&registry]);
+    assert_eq!(get(&node, &registry, "lab/a/manifests/1").status, 200);
+    registry.set_down(true);
+    assert_eq!(get(&node, &registry, "lab/a/manifests/1").status, 200);
+    let url = format!("https://{}/v2/lab/a/manifests/1", registry.name());
+    assert!(node.command(&["purge", &url]).output().unwrap().status.success());
+    assert_eq!(get(&node, &registry, "lab/a/manifests/1").status, 404);
+}
+
+#[test]
+fn single_429_without_a_time_is_retried_and_starts_no_pause() {
+    let world = World::new();
+    let registry = Registry::start(&world.authority);
+    let [_, digest] = registry.push("lab/a:1", content(1, 1000));
+    registry.push("lab/b:1", content(2, 1000));
+    let node = world.node(&[&registry]);
+    registry.trouble("/manifests/", Trouble::Status(429, "X: y"), 1);
+    registry.trouble("/blobs/", Trouble::Status(429, "Retry-After: 1.5ms"), 1);
+    for path in ["lab/a/manifests/1", "lab/b/manifests/1", &format!("lab/a/blobs/{digest}")] {
+        assert_eq!(get(&node, &registry, path).status, 200, "{path}");
+    }
+}
+
+#[test]
+fn longer_429_for_a_layer_is_passed_on() {
+    let world = World::new();
+    let registry = Registry::start(&world.authority);
+    let [_, digest] = registry.push("lab/a:1", content(1, 1000));
+    let node = world.node(&[&registry]);
+    let path = format!("lab/a/blobs/{digest}");
+    registry.trouble("/blobs/", Trouble::Status(429, "Retry-After: 5"), 1);
+    let limited = get(&node, &registry, &path);
+    assert_eq!((limited.status, limited.field("retry-after")), (429, Some("5")));
+    assert_eq!(get(&node, &registry, &path).body, content(1, 1000));
+}
+
+#[test]
+fn paged_tag_list_is_complete_when_its_links_are_followed() {
+    let world = World::new();
+    let registry = Registry::start(&world.authority);
+    for tag in ["a", "b", "c"] {
+        registry.push(&format!("first.last/a:{tag}"), content(1, 10));
+    }
+    let node = world.node(&[&registry]);
+    let tags = |page: &Answer| serde_json::from_slice::<serde_json::Value>(&page.body).unwrap()["tags"].to_string();
+    let first = get(&node, &registry, "first.last/a/tags/list?n=2");
+    assert_eq!(tags(&first), r#"["a","b"]"#);
+    let next = first.field("link").unwrap().split(['<', '>']).nth(1).unwrap();
+    assert!(next.contains(registry.name()), "{next}");
+    let second = node.ask("GET", next, &node.address(), &[]);
+    assert_eq!((&*tags(&second), second.field("link")), (r#"["c"]"#, None));
 }
 
 /// podman tries that first.

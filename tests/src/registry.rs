@@ -1,7 +1,7 @@
 //! A registry of container images, as Docker Hub is one: it wants a token, which its token server gives anybody, and sends whoever wants a blob to
 //! another host, by a URL that is good for one request. It counts, and misbehaves as told.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io::{BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -115,7 +115,8 @@ impl Registry {
         [manifest, digest]
     }
 
-    fn store(&self, bytes: Vec<u8>) -> String {
+    /// Stores content that can be requested as a manifest or a blob, and returns its digest.
+    pub fn store(&self, bytes: Vec<u8>) -> String {
         let digest = digest(&bytes);
         self.0.contents.lock().unwrap().insert(digest.clone(), Arc::new(bytes));
         digest
@@ -175,7 +176,7 @@ impl Registry {
         }
         if let Some(query) = seen.path.strip_prefix("/token?") {
             let scope = query.split('&').find_map(|parameter| parameter.strip_prefix("scope=")).unwrap_or_default();
-            let scope = scope.replace("%2F", "/").replace("%3A", ":");
+            let scope = scope.replace("%2F", "/").replace("%3A", ":").replace("%2E", ".");
             let token = format!("{{\"token\": \"{scope}\", \"expires_in\": 300}}");
             return short(stream, seen, 200, "Content-Type: application/json", &token);
         }
@@ -201,8 +202,26 @@ impl Registry {
             self.0.signed.lock().unwrap().insert(path);
             return short(stream, seen, 307, &place, "");
         }
+        if kind == "tags" {
+            return self.list_tags(stream, seen, repository);
+        }
         let tagged = self.0.tags.lock().unwrap().get(&format!("{repository}:{reference}")).cloned();
         self.send(stream, seen, tagged.as_deref().unwrap_or(reference), MANIFEST, trouble)
+    }
+
+    /// Sends one page of a repository's tags, as selected by the parameters `n` and `last`.
+    fn list_tags(&self, stream: &mut impl Write, seen: &Seen, repository: &str) -> Result<usize, usize> {
+        let parameter = |name| seen.path.split(['?', '&']).find_map(|parameter| parameter.strip_prefix(name));
+        let (count, last) = (parameter("n=").map_or(usize::MAX, |n| n.parse().unwrap()), parameter("last="));
+        let names: BTreeSet<_> = self.0.tags.lock().unwrap().keys().cloned().collect();
+        let tags = names.iter().filter_map(|name| name.strip_prefix(repository)?.strip_prefix(':'));
+        let tags: Vec<_> = tags.filter(|tag| Some(*tag) > last).collect();
+        let (page, rest) = tags.split_at(count.min(tags.len()));
+        let line = match page.last().filter(|_| !rest.is_empty()) {
+            Some(last) => format!("Link: </v2/{repository}/tags/list?n={count}&last={last}>; rel=\"next\""),
+            None => "Content-Type: application/json".into(),
+        };
+        short(stream, seen, 200, &line, &serde_json::json!({"name": repository, "tags": page}).to_string())
     }
 
     fn next_trouble(&self, seen: &Seen) -> Option<Trouble> {
