@@ -12,7 +12,7 @@ use imirror_protocol::wire::Few;
 use super::mirrors::{Received, SOURCES_MAX, small};
 use super::peers::Permission;
 use super::request::for_one;
-use super::{Fetch, Fetched, Fetcher, Flaw, Holder, NewDownload, NextRoot, SmallAnswer, Source};
+use super::{Download, Fetch, Fetched, Fetcher, Flaw, Holder, NewDownload, NextRoot, Reader, SmallAnswer, Source};
 use crate::content::Url;
 use crate::family::InRegistry;
 use crate::fault::{Fault, Whose};
@@ -190,11 +190,25 @@ impl Fetcher {
 
     /// Begins a download. An answer that the store cannot take is passed on as it is.
     pub(super) fn begin(&self, download: NewDownload) -> Fetched {
+        // Another source may have started to deliver the same digest while this one was being waited for.
+        let is_same = |other: &Arc<Download>| other.plan().digest == download.plan.digest;
+        if download.plan.is_exact()
+            && let Some(other) = self.downloads.join(&download.plan.key).filter(is_same)
+        {
+            return Fetched::Download(other);
+        }
         match self.start(download) {
             Ok(download) => Fetched::Download(download),
             Err((fault, None)) => Fetched::Failed(fault),
             Err((_, Some(answer))) => Fetched::unshared(answer),
         }
+    }
+
+    /// Streams a complete upstream response to one client without storing it. The reader resumes after a failure and
+    /// checks the digest that `fetch` expects.
+    pub(crate) fn relay(&self, fetch: &Fetch, answer: Answer) -> Reader {
+        let (head, total) = (packages::stored_head(&answer.fields, self.clock.now()), answer.body.length());
+        Download::relay(self, self.new_download(fetch, head, total, Source::Upstream(Box::new(answer))))
     }
 
     /// Returns the download for a fetch of what a source sends.

@@ -44,13 +44,13 @@ pub enum Source {
 }
 
 impl Source {
-    /// The next bytes, which are counted; `None` at a proper end.
-    pub(super) async fn chunk(&mut self, telemetry: &Telemetry) -> Result<Option<Bytes>, Fault> {
+    /// Returns the next bytes, or `None` at a proper end. They are counted in `telemetry`, if it is given.
+    pub(super) async fn chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
         let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
             Self::Upstream(answer) => (answer.body.chunk().await?, Telemetry::received_from_upstream),
             Self::Peer(peer) => (peer.chunk().await?, Telemetry::received_from_peers),
         };
-        if let Some(chunk) = &chunk {
+        if let (Some(chunk), Some(telemetry)) = (&chunk, telemetry) {
             count(telemetry, chunk.len() as u64);
         }
         Ok(chunk)
@@ -92,6 +92,8 @@ pub struct NewDownload {
     pub grant: Option<Grant>,
     /// The object that it has to be, if a peer has said so.
     pub object: Option<ObjectId>,
+    /// The key under which the peer has the content. It can be the key of a URL where the plan has that of a digest.
+    pub peer_key: Option<KeyHash>,
     pub terms: Terms,
 }
 
@@ -124,7 +126,7 @@ impl NewDownload {
     pub fn new(plan: Plan, source: Source, sources: Vec<Url>, fields: HeaderMap) -> Self {
         let terms =
             Terms { sources, fields, keep: true, is_copy: false, hold_back: false, on_complete: None, pace: None };
-        Self { plan, source, taken_up: None, grant: None, object: None, terms }
+        Self { plan, source, taken_up: None, grant: None, object: None, peer_key: None, terms }
     }
 }
 
@@ -185,12 +187,29 @@ impl Download {
         }
         let is_crowded = fetcher.downloads.in_progress().len() >= CROWD;
         terms.hold_back |= growing.plan().digest.is_some() || is_crowded;
-        let download = Arc::new(Self {
+        let ties = Ties::begin(&source, new.grant, new.object, new.peer_key);
+        let download = Self::new(fetcher, growing, terms, ties, &source);
+        fetcher.downloads.in_progress().insert(download.key(), download.clone());
+        Ok((download, source))
+    }
+
+    /// Returns the only reader of content that is not stored and that no other request can join.
+    pub(super) fn relay(fetcher: &Fetcher, new: NewDownload) -> Reader {
+        // The reader handles this like a disk that refuses the content.
+        let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
+        let growing = fetcher.store.begin_refused(new.plan, not_stored.clone());
+        let download = Self::new(fetcher, growing, Terms { keep: false, ..new.terms }, Ties::default(), &new.source);
+        let _ = download.outcome.set(Err(not_stored));
+        Reader::of_response(download, new.source)
+    }
+
+    fn new(fetcher: &Fetcher, growing: Arc<Growing>, terms: Terms, ties: Ties, source: &Source) -> Arc<Self> {
+        Arc::new(Self {
             fetcher: fetcher.clone(),
             terms,
             started: fetcher.clock.now(),
             outcome: OnceLock::new(),
-            ties: Mutex::new(Ties::begin(&source, new.grant, new.object)),
+            ties: Mutex::new(ties),
             news: Notify::new(),
             readers: AtomicUsize::new(0),
             had_readers: AtomicBool::new(false),
@@ -198,9 +217,12 @@ impl Download {
             side: Mutex::default(),
             source: Mutex::new(source.via().into()),
             growing,
-        });
-        fetcher.downloads.in_progress().insert(download.key(), download.clone());
-        Ok((download, source))
+        })
+    }
+
+    /// Returns whether the download has ended because the store could not take it. Its readers still get the content.
+    pub fn was_refused_by_store(&self) -> bool {
+        self.outcome.get().is_some_and(|outcome| outcome.as_ref().is_err_and(could_not_be_kept))
     }
 
     pub fn key(&self) -> KeyHash {

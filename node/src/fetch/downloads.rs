@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::request::Requested;
+use super::pending::PendingFetch;
 use super::{Download, Fetcher, Reader};
 use crate::content::KeyHash;
 use crate::fault::Fault;
@@ -25,7 +25,7 @@ pub struct Downloads(pub(super) Arc<Table>);
 #[derive(Default)]
 pub(super) struct Table {
     /// The fetches that have no answer yet.
-    pub(super) requested: Mutex<BTreeMap<KeyHash, Requested>>,
+    pub(super) pending: Mutex<BTreeMap<KeyHash, PendingFetch>>,
     in_progress: Mutex<BTreeMap<KeyHash, Arc<Download>>>,
     /// Downloads that are about to begin. Those that have begun lose their senders, and go with the next announcement.
     announcements: Mutex<BTreeMap<KeyHash, watch::Receiver<()>>>,

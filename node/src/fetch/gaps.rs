@@ -186,7 +186,7 @@ async fn fetch_aside(download: &Download, gap: Range<u64>) -> Result<(), Fault> 
 
 async fn write_aside(download: &Download, mut source: Source, gap: Range<u64>) -> Result<(), Fault> {
     let mut at = gap.start;
-    while let Some(chunk) = source.chunk(&download.fetcher.telemetry).await? {
+    while let Some(chunk) = source.chunk(Some(&download.fetcher.telemetry)).await? {
         let fits = chunk.len().min(usize::try_from(gap.end - at).unwrap_or(usize::MAX));
         let is_new = download.growing.write_at(at, &chunk[..fits])?;
         at += fits as u64;

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, ETAG, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::answer::Survey;
-use super::{Fetch, Fetched, Fetcher, SmallAnswer};
+use super::{Caching, Fetch, Fetched, Fetcher, SmallAnswer};
 use crate::content::Url;
 use crate::family::Class;
 use crate::fault::{Cause, Fault};
@@ -45,39 +46,40 @@ type Partial = Option<Arc<Growing>>;
 
 impl Fetcher {
     /// `survey` has the site's permission.
-    pub(super) async fn fetch_from_mirrors(&self, fetch: &Fetch, survey: &mut Survey) -> Fetched {
-        // An upstream without validators is asked for the length alone: a package of the same name and length is the same.
-        if let Some(entry) = &fetch.cached
-            && fetch.wanted.class == Class::Package
-            && !fetch.wanted.may_change()
-            && !has_validators(&entry.head.fields)
-            && let Some((_, length)) = self.head(fetch).await
-            && length == entry.size
-        {
-            self.store.confirm(entry, None);
-            return Fetched::Confirmed;
-        }
-        let partial = left_over(&self.store, fetch).await;
-        let sources = in_order(&self.upstreams, &fetch.sources);
-        survey.asked = sources.len();
-        let ask = |source: Url| {
-            let partial = partial.clone();
-            async move { (self.fetch_from_mirror(fetch, &source, partial).await, source) }.boxed()
-        };
-        let mut answers = InTurn::new(HEAD_START, sources.into_iter().map(ask));
-        while let Some((received, source)) = answers.next().await {
-            match received {
-                Ok(received) if fetch.by_rfc9111 => return self.judge_for_all(fetch, received).await,
-                Err(fault) if fetch.by_rfc9111 => return Fetched::Failed(fault),
-                Ok(received) => {
-                    if let Some(fetched) = self.judge(fetch, &source, received, survey).await {
-                        return fetched;
-                    }
-                }
-                Err(fault) => survey.failed(fault),
+    pub(super) fn fetch_from_mirrors<'a>(&'a self, fetch: &'a Fetch, survey: &'a mut Survey) -> BoxFuture<'a, Fetched> {
+        async move {
+            // An upstream without validators is asked for the length alone: a package of the same name and length is the same.
+            if let Some(entry) = &fetch.cached
+                && fetch.wanted.class == Class::Package
+                && !fetch.wanted.may_change()
+                && !has_validators(&entry.head.fields)
+                && let Some((_, length)) = self.head(fetch).await
+                && length == entry.size
+            {
+                self.store.confirm(entry, None);
+                return Fetched::Confirmed;
             }
+            let partial = left_over(&self.store, fetch).await;
+            let sources = in_order(&self.upstreams, &fetch.sources);
+            survey.asked = sources.len();
+            let ask = |source: Url| {
+                let partial = partial.clone();
+                async move { (self.fetch_from_mirror(fetch, &source, partial).await, source) }.boxed()
+            };
+            let mut answers = InTurn::new(HEAD_START, sources.into_iter().map(ask));
+            while let Some((received, source)) = answers.next().await {
+                match received {
+                    Ok(received) => {
+                        if let Some(fetched) = self.judge(fetch, &source, received, survey).await {
+                            return fetched;
+                        }
+                    }
+                    Err(fault) => survey.failed(fault),
+                }
+            }
+            self.conclude(fetch, survey).await
         }
-        self.conclude(fetch, survey).await
+        .boxed()
     }
 
     /// Does the first source have a package that has come from another one? Mirrors keep the dates.
@@ -96,7 +98,12 @@ impl Fetcher {
     }
 
     /// Asks one mirror for the rest of a partial download, else whether the stored version is current, else for all of it.
-    async fn fetch_from_mirror(&self, fetch: &Fetch, source: &Url, partial: Partial) -> Result<Received, Fault> {
+    pub(super) async fn fetch_from_mirror(
+        &self,
+        fetch: &Fetch,
+        source: &Url,
+        partial: Partial,
+    ) -> Result<Received, Fault> {
         // With something to fall back on nobody waits for a host that is known to be down.
         if fetch.cached.is_some()
             && let Some(fault) = self.upstreams.down(source)
@@ -107,12 +114,16 @@ impl Fetcher {
             let mut fields = fetch.request_fields(&self.hops);
             fields.extend(more);
             let mut request = Request::new(Method::GET, source.clone(), fields);
-            if !fetch.by_rfc9111 {
-                return self.upstreams.fetch_known(request, fetch.wanted.digest().is_some()).boxed();
+            match fetch.caching {
+                Caching::Repository { .. } => {
+                    self.upstreams.fetch_known(request, fetch.wanted.digest().is_some()).boxed()
+                }
+                Caching::Rfc9111(_) => {
+                    // The response may turn out to be uncacheable, and is then passed through.
+                    request.patience.stall = PASSED_STALL;
+                    self.upstreams.send(request).boxed()
+                }
             }
-            // It may turn out that it is only passed on.
-            request.patience.stall = PASSED_STALL;
-            self.upstreams.send(request).boxed()
         };
         let asked_at = self.clock.now();
         let received = |partial, answer| {
@@ -143,6 +154,11 @@ impl Fetcher {
     /// # Errors
     /// The last mirror's, where all fail.
     pub(crate) async fn fetch_for_one(&self, fetch: &Fetch, method: &Method) -> Result<Answer, Fault> {
+        self.first_response(fetch, method).await.map(|(answer, _)| answer)
+    }
+
+    /// Like [`Self::fetch_for_one`], but also returns the source that responded.
+    pub(super) async fn first_response(&self, fetch: &Fetch, method: &Method) -> Result<(Answer, Url), Fault> {
         let fields = fetch.request_fields(&self.hops);
         let mut last = Fault::internal("there is nobody to ask");
         let ask = |url: Url| {
@@ -155,7 +171,7 @@ impl Fetcher {
                 Ok(answer) if answer.status.is_server_error() => {
                     last = Fault::status(url.authority(), answer.status, &answer.fields);
                 }
-                Ok(answer) => return Ok(answer),
+                Ok(answer) => return Ok((answer, url)),
                 Err(fault) => last = fault,
             }
         }
@@ -166,23 +182,22 @@ impl Fetcher {
 impl Fetch {
     /// The fields of the request to upstream. That for a package manager's file has none of the client's, but says which sites that came by.
     pub(crate) fn request_fields(&self, hops: &Hops) -> HeaderMap {
-        let mut fields = if !self.by_rfc9111 { own_fields() } else { HeaderMap::new() };
+        let (mut fields, cache_control) = match self.caching {
+            Caching::Repository { .. } if self.insist => (own_fields(), Some("no-cache")),
+            Caching::Repository { .. } => (own_fields(), self.wanted.may_change().then_some("max-age=0")),
+            Caching::Rfc9111(_) => (HeaderMap::new(), None),
+        };
         fields.extend(self.fields.clone());
         hops.sign(&mut fields);
-        if self.by_rfc9111 {
-            return fields;
-        }
-        if self.insist {
-            fields.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        } else if self.wanted.may_change() {
-            fields.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
+        if let Some(cache_control) = cache_control {
+            fields.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
         }
         fields
     }
 }
 
 /// Returns the remains of an earlier download of the same content, if their very version can be asked for.
-async fn left_over(store: &Store, fetch: &Fetch) -> Partial {
+pub(super) async fn left_over(store: &Store, fetch: &Fetch) -> Partial {
     let (key, digest) = (fetch.key, fetch.wanted.digest());
     if fetch.cached.is_some() || !store.has_partial(&key) {
         return None;
@@ -190,9 +205,9 @@ async fn left_over(store: &Store, fetch: &Fetch) -> Partial {
     let store = store.clone();
     let growing = tasks::blocking("take up a download", move || store.take_up(key)).await.ok()??;
     let fields = growing.version().fields;
-    let is_nameable = match fetch.by_rfc9111 {
-        true => fields.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
-        false => digest.is_some() || resume::strong_validator(fields).is_some(),
+    let is_nameable = match fetch.caching {
+        Caching::Rfc9111(_) => fields.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
+        Caching::Repository { .. } => digest.is_some() || resume::strong_validator(fields).is_some(),
     };
     (growing.total().is_some() && is_nameable && growing.plan().digest.as_ref() == digest).then_some(growing)
 }

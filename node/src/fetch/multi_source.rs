@@ -133,7 +133,7 @@ impl<'a> MultiSource<'a> {
             Some(source) => chunks(source).boxed(),
             None => {
                 tracing::debug!(url = %self.download.plan().url, %peer, ?bytes, "a peer is asked for a part");
-                let (site, key, known) = (site.clone(), self.download.key(), self.download.use_peer(peer));
+                let (site, key, known) = (site.clone(), self.download.key_at(peer), self.download.use_peer(peer));
                 let expected = self.download.expected();
                 let asked = async move {
                     let got = site.get(peer, &key, known, bytes, FIRST_BYTE).await;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{ETAG, LAST_MODIFIED};
-use http::{HeaderMap, HeaderName, Method, StatusCode};
+use http::{HeaderMap, HeaderName};
 use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 
 use super::mirrors::in_order;
-use super::reader::could_not_be_kept;
+use super::offers::Revalidation;
 use super::request::for_one;
 use super::{Download, Fetch, Fetched, Fetcher, Holder, NewDownload, NextRoot, Source};
 use crate::cluster::site::{Asking, Claimed, Confirmation, Grant, Site};
@@ -23,7 +23,7 @@ use crate::content::{Digest, KeyHash};
 use crate::family::{Class, classify};
 use crate::repository::Named;
 use crate::rules::packages::Demand;
-use crate::rules::version::{Comparison, conditions};
+use crate::rules::version::Comparison;
 use crate::rules::{Reuse, Version};
 use crate::store::{GroupList, ObjectId};
 
@@ -119,28 +119,22 @@ fn candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque
 }
 
 impl Fetcher {
-    /// Fetches from the site; else returns the permission to do it from here. A peer's object that has to be confirmed is then in the
-    /// store and in the fetch.
+    /// Fetches from the site, or returns the lease to fetch from upstream. A peer's copy of mutable metadata is stored
+    /// first and becomes `fetch.cached`, so that it can be served stale and replaced generation by generation.
     pub(super) async fn fetch_from_site(&self, fetch: &mut Fetch) -> Result<Fetched, Permission> {
         if fetch.cached.is_none() {
-            let download = self.fetch_from_peers(fetch).await?;
-            // A package does not change under its name, and what is just being fetched is current.
-            let is_current = !fetch.wanted.may_change() && !fetch.insist;
-            if is_current || download.expected().is_none() {
-                return Ok(Fetched::Download(download));
-            }
-            download.completed().await;
-            let entry = match download.outcome.get() {
-                Some(Ok(entry)) => entry.clone(),
-                Some(Err(fault)) if could_not_be_kept(fault) => {
-                    // The disk does not take it: it is passed on, unless upstream has another version.
-                    let fields = conditions(&download.plan().head.fields);
-                    return match self.fetch_for_one(&Fetch { fields, ..fetch.clone() }, &Method::GET).await {
-                        Ok(answer) if answer.status != StatusCode::NOT_MODIFIED => Ok(Fetched::unshared(answer)),
-                        _ => Ok(Fetched::Download(download)),
-                    };
+            let download = match self.fetch_from_peers(fetch).await? {
+                Fetched::Download(download) if is_unconfirmed_metadata(fetch, &download) => download,
+                fetched => return Ok(fetched),
+            };
+            let Some(entry) = download.stored().await else {
+                if !download.was_refused_by_store() {
+                    return Err(Permission::default());
                 }
-                _ => return Err(Permission::default()),
+                return match self.revalidate_peer_copy(fetch, download.version()).await {
+                    Revalidation::Current | Revalidation::Unconfirmed => Ok(Fetched::Download(download)),
+                    Revalidation::Outdated(fetched) => fetched.ok_or_else(Permission::default),
+                };
             };
             let demand = Demand { revalidate: fetch.insist, ..Demand::default() };
             let decision = self.decide(&fetch.wanted, Some(&entry), demand);
@@ -152,8 +146,8 @@ impl Fetcher {
         self.confirm_with_site(fetch).await
     }
 
-    /// From a peer that has it or is getting it; or the permission to fetch it from upstream.
-    async fn fetch_from_peers(&self, fetch: &Fetch) -> Result<Arc<Download>, Permission> {
+    /// Fetches from a peer that has the content or is downloading it, or returns the lease to fetch from upstream.
+    async fn fetch_from_peers(&self, fetch: &Fetch) -> Result<Fetched, Permission> {
         // An object at a single node may be wanted by others in this very moment: the site says who reads from whom.
         let is_sole = self.site.plan(&fetch.key).is_sole();
         let known = if is_sole { VecDeque::new() } else { candidates(&self.site, fetch.names()) };
@@ -165,8 +159,19 @@ impl Fetcher {
             }
             match turns.next(&self.site, broken).await {
                 Ok(candidate) => {
-                    if let Some(download) = self.fetch_from_peer(fetch, &candidate).await {
-                        return Ok(download);
+                    if let Some((source, mut offer)) = self.open_at_peer(fetch, &candidate).await {
+                        if self.needs_revalidation(fetch, &offer) {
+                            let copy =
+                                Version { fields: &offer.described.head.fields, total: offer.total, digest: None };
+                            match self.revalidate_peer_copy(fetch, copy).await {
+                                Revalidation::Current => offer.confirmed_age = Duration::ZERO,
+                                Revalidation::Unconfirmed => {}
+                                Revalidation::Outdated(fetched) => return fetched.ok_or_else(Permission::default),
+                            }
+                        }
+                        if let Some(download) = self.accept_offer(fetch, &candidate, source, offer).await {
+                            return Ok(Fetched::Download(download));
+                        }
                     }
                     broken = Some(candidate.peer).filter(|_| candidate.name == fetch.key).or(broken);
                 }
@@ -195,10 +200,12 @@ impl Fetcher {
                 Ok(Fetched::Confirmed)
             }
             // A version that a peer has got from upstream, and this node has not.
-            Confirmation::Known { by, .. } => {
+            Confirmation::Known { version, by, .. } => {
                 let newer = self.open_at_peer(fetch, &Candidate::named(by, fetch.key)).await;
+                // A peer that could not store the new version still offers its old one.
+                let newer = newer.filter(|(_, offer)| version_name(&offer.described.head.fields) == Some(version));
                 let (source, offer) = newer.ok_or_else(Permission::default)?;
-                let download = self.download_from_peer(fetch, source, offer);
+                let download = self.download_from_peer(fetch, fetch.key, source, offer);
                 if self.is_next_root(fetch).await {
                     let (from, permission) = (Holder::Peer(by), Permission::default());
                     return Ok(Fetched::NextRoot(for_one(NextRoot { download, from, permission })));
@@ -215,7 +222,10 @@ impl Fetcher {
             return None;
         }
         for candidate in candidates(&self.site, fetch.names()) {
-            let got = self.fetch_from_peer(fetch, &candidate).await;
+            let got = match self.open_at_peer(fetch, &candidate).await {
+                Some((source, offer)) => self.accept_offer(fetch, &candidate, source, offer).await,
+                None => None,
+            };
             // Somebody else may have been quicker.
             if let Some(download) = got.or_else(|| self.downloads.join(&fetch.key)) {
                 return Some(download);
@@ -252,7 +262,7 @@ impl Fetcher {
         let Named { sources, .. } = self.options.repos.resolve(&url);
         let wanted = classify(&url).wanted();
         let fetch = Fetch { key, ..Fetch::new(Named { key: url, sources }, wanted) };
-        let mut copy = self.download_from_peer(&fetch, source, offer);
+        let mut copy = self.download_from_peer(&fetch, key, source, offer);
         copy.terms.is_copy = true;
         match self.start(copy) {
             Ok(download) => download.stored().await.is_some(),
@@ -260,12 +270,17 @@ impl Fetcher {
         }
     }
 
-    /// A download from a peer, if it has what is wanted or is getting it.
-    async fn fetch_from_peer(&self, fetch: &Fetch, candidate: &Candidate) -> Option<Arc<Download>> {
-        let (source, offer) = self.open_at_peer(fetch, candidate).await?;
+    /// Starts the download of a peer's offer. Returns `None` if it cannot start or turns out to be other content.
+    async fn accept_offer(
+        &self,
+        fetch: &Fetch,
+        candidate: &Candidate,
+        source: PeerSource,
+        offer: Offer,
+    ) -> Option<Arc<Download>> {
         // It may be an earlier content of the same name and length: then nobody gets a byte of it before it has been compared.
         let is_sure = is_same(fetch, &candidate.name, &offer) || offer.object.is_none();
-        let mut download = self.download_from_peer(fetch, source, offer);
+        let mut download = self.download_from_peer(fetch, candidate.name, source, offer);
         // Metadata is small, and asked for by everybody.
         download.terms.keep = candidate.keep || !is_sure || fetch.wanted.class != Class::Package;
         let download = self.start(download).ok()?;
@@ -289,13 +304,19 @@ impl Fetcher {
             && !self.is_forgotten(&fetch.url, *name, &offer.described.url, offer.confirmed_age)
     }
 
-    fn download_from_peer(&self, fetch: &Fetch, source: PeerSource, offer: Offer) -> NewDownload {
+    fn download_from_peer(&self, fetch: &Fetch, peer_key: KeyHash, source: PeerSource, offer: Offer) -> NewDownload {
         let mut download = self.new_download(fetch, offer.described.head, offer.total, Source::Peer(Box::new(source)));
         download.terms.sources = in_order(&self.upstreams, &fetch.sources);
         download.plan.digest = download.plan.digest.or(offer.described.digest);
         download.plan.confirmed_at = Some(self.clock.now().before(offer.confirmed_age));
-        NewDownload { object: offer.object, ..download }
+        NewDownload { object: offer.object, peer_key: Some(peer_key), ..download }
     }
+}
+
+/// Returns whether a download is a peer's stored copy of metadata that may have changed upstream since.
+fn is_unconfirmed_metadata(fetch: &Fetch, download: &Download) -> bool {
+    let may_be_outdated = fetch.wanted.may_change() || fetch.insist && fetch.wanted.digest().is_none();
+    fetch.wanted.class != Class::Package && may_be_outdated && download.expected().is_some()
 }
 
 /// Is it surely what is wanted? What a peer has by its URL is, if the peer has checked it against the same digest.
@@ -335,14 +356,22 @@ pub(super) struct Ties {
     /// From whom it comes, and came in vain: they are not asked again.
     pub(super) peers: BTreeSet<NodeId>,
     last: Option<NodeId>,
+    /// The peer that the download started with, and the key under which that peer has the content.
+    first: Option<(NodeId, KeyHash)>,
 }
 
 impl Ties {
-    pub(super) fn begin(source: &Source, grant: Option<Grant>, object: Option<ObjectId>) -> Self {
+    pub(super) fn begin(
+        source: &Source,
+        grant: Option<Grant>,
+        object: Option<ObjectId>,
+        peer_key: Option<KeyHash>,
+    ) -> Self {
         let mut ties = Self { grant, object, ..Self::default() };
         if let Source::Peer(peer) = source {
             ties.peers.insert(peer.peer());
             ties.last = Some(peer.peer());
+            ties.first = peer_key.map(|key| (peer.peer(), key));
             ties.list = peer.list().cloned();
         }
         ties
@@ -421,20 +450,38 @@ impl Download {
         part: &Range<u64>,
         patience: Duration,
     ) -> Option<(PeerSource, Offer)> {
+        self.open_candidate(&Candidate { patience, ..Candidate::named(peer, self.key_at(peer)) }, part).await
+    }
+
+    async fn open_candidate(&self, candidate: &Candidate, part: &Range<u64>) -> Option<(PeerSource, Offer)> {
         let known = self.ties.lock().known();
-        let got = self.fetcher.site.get(peer, &self.key(), known, part.clone(), patience).await;
+        let got = self.fetcher.site.get(candidate.peer, &candidate.name, known, part.clone(), candidate.patience).await;
         got.filter(|(_, offer)| self.is_same_version(offer))
     }
 
-    /// The same from any peer that has it, for one reader: the download itself cannot go on.
-    pub(super) async fn open_at_peer_for_one(&self, part: Range<u64>) -> Option<PeerSource> {
+    /// Returns the key under which `peer` is expected to have the content.
+    pub(super) fn key_at(&self, peer: NodeId) -> KeyHash {
+        let first = self.ties.lock().first;
+        first.filter(|(first, _)| *first == peer).map_or_else(|| self.key(), |(_, key)| key)
+    }
+
+    /// Opens a part of this version for a relay, at a peer that is not in `tried`, and adds the peers that it tries.
+    pub(super) async fn open_at_untried_peer(
+        &self,
+        part: Range<u64>,
+        tried: &mut BTreeSet<NodeId>,
+    ) -> Option<PeerSource> {
         if !self.plan().class.is_ours() {
             return None;
         }
-        // The site may not have heard yet that the first one has it.
-        let first = self.peer().map(|peer| Candidate::named(peer, self.key()));
-        for candidate in first.into_iter().chain(candidates(&self.fetcher.site, [self.key()])) {
-            if let Some((source, _)) = self.open_at_peer(candidate.peer, &part, candidate.patience).await {
+        // Gossip may not have reported yet that the download's own peer has the content.
+        let own = self.peer().map(|peer| Candidate::named(peer, self.key_at(peer)));
+        for candidate in own.into_iter().chain(candidates(&self.fetcher.site, [self.key(), self.plan().url.key_hash()]))
+        {
+            if tried.len() < PEERS_MAX
+                && tried.insert(candidate.peer)
+                && let Some((source, _)) = self.open_candidate(&candidate, &part).await
+            {
                 return Some(source);
             }
         }

@@ -3,39 +3,71 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::own_sources::{UNRELATED_SOURCE_TIMEOUT, own_sources_after};
+use super::relay::Relay;
 use super::{Download, Source};
+use crate::content::Url;
 use crate::fault::{Cause, Fault, Whose};
 use crate::os::mapping::Mapping;
-use crate::rules::{Version, resume};
 use crate::store::blocking;
 
-/// A cursor's view of the content. Dropping it says that nobody waits here any more.
+/// A cursor over the content of a download. Dropping it tells the download that this reader has left.
 pub struct Reader {
     pub download: Arc<Download>,
-    /// The source by which this reader goes on, a peer or upstream, if the disk takes nothing or fails in mid-download.
-    detour: Option<Detour>,
+    /// The stream that replaces the download's file once the download cannot serve this reader.
+    relay: Option<Box<Relay>>,
+    own_sources: Option<OwnSources>,
+    /// Whether the reader gets the whole content even if that does not match its digest.
+    accepts_mismatch: bool,
 }
 
-struct Detour {
-    source: Source,
-    /// Bytes from `source` that were not asked for yet.
-    left: Bytes,
-    /// The offset of the first byte of `left`.
-    at: u64,
-    /// Length of the content, if that is known.
-    total: Option<u64>,
+/// A client's own upstream URLs, for when the download depends on a server that the client did not name.
+struct OwnSources {
+    urls: Vec<Url>,
+    /// How long the download may make no progress before the URLs are tried.
+    timeout: Duration,
 }
 
 impl Reader {
     pub(super) fn new(download: Arc<Download>) -> Self {
         download.readers.fetch_add(1, Ordering::Relaxed);
         download.had_readers.store(true, Ordering::Relaxed);
-        // The download may be waiting for somebody to come.
+        // The download may be paused until a reader arrives.
         download.news.notify_waiters();
-        Self { download, detour: None }
+        Self { download, relay: None, own_sources: None, accepts_mismatch: false }
+    }
+
+    pub(super) fn of_response(download: Arc<Download>, source: Source) -> Self {
+        let mut reader = Self::new(download.clone());
+        reader.relay = Some(Box::new(Relay::of_response(download, source)));
+        reader
+    }
+
+    /// Lets the reader continue from `urls` if the download fails or stalls at another client's source. This requires
+    /// a digest, because nothing else shows that two servers have the same content.
+    pub fn with_own_sources(mut self, urls: &[Url]) -> Self {
+        let download = &self.download;
+        let timeout = match urls.first().filter(|_| download.plan().is_exact()) {
+            Some(url) if !download.terms.sources.contains(url) => UNRELATED_SOURCE_TIMEOUT,
+            Some(url) if download.peer().is_some() && download.expected().is_none() => own_sources_after(url),
+            _ => return self,
+        };
+        self.own_sources = Some(OwnSources { urls: urls.to_vec(), timeout });
+        self
+    }
+
+    /// Lets the reader have the whole content even if it does not match its digest, provided that it comes from one of
+    /// `urls`. The client would get the same bytes without a node. They are still not stored.
+    pub(crate) fn accept_mismatch_from(&mut self, urls: &[Url]) {
+        let source = self.download.terms.sources.first().filter(|_| self.download.peer().is_none());
+        self.accepts_mismatch = source.is_some_and(|source| urls.contains(source));
+        if let Some(relay) = self.relay.as_mut().filter(|_| self.accepts_mismatch) {
+            relay.skip_digest_check();
+        }
     }
 
     /// The mapping that bytes of this reader may be slices of.
@@ -45,7 +77,7 @@ impl Reader {
 
     /// Returns the bytes that are there of the range, from its start on, without waiting; `None` when there are none.
     pub fn ready(&self, range: Range<u64>) -> Option<Bytes> {
-        if self.detour.is_some() {
+        if self.relay.is_some() {
             return None;
         }
         let end = self.download.readable_until(range.start).min(range.end);
@@ -66,55 +98,30 @@ impl Reader {
     }
 
     async fn next_bytes(&mut self, range: Range<u64>, is_to_be_touched: bool) -> Result<Option<Bytes>, Fault> {
-        // It only goes forward. A client may ask for ranges in any order.
-        self.detour.take_if(|detour| range.start < detour.at);
-        if self.detour.is_none() {
-            match arrived(&self.download, range.clone(), is_to_be_touched).await {
+        // A relay only moves forward, but a client may request ranges in any order.
+        self.relay.take_if(|relay| range.start < relay.position());
+        if let Some(relay) = &mut self.relay {
+            return relay.next(range).await;
+        }
+        let (download, own) = (&self.download, self.own_sources.as_ref());
+        let relay = tokio::select! {
+            biased;
+            arrived = arrived(download, range.clone(), is_to_be_touched) => match arrived {
                 Ok(bytes) => return Ok(bytes),
-                Err(fault) if could_not_be_kept(&fault) => {
-                    self.detour = Some(match by_peer(&self.download, range.start).await {
-                        Some(detour) => detour,
-                        None => by_upstream(&self.download, range.start, fault).await?,
-                    });
+                Err(fault) if self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) => {
+                    let rest = range.start..download.growing.present_until(range.start).min(range.end);
+                    return if rest.is_empty() { Ok(None) } else { read(download, rest, is_to_be_touched).await.map(Some) };
                 }
-                Err(fault) => return Err(fault),
-            }
-        }
-        match self.follow_detour(range.clone()).await {
-            Err(fault) if fault.whose == Whose::Peer => {
-                self.detour = Some(by_upstream(&self.download, range.start, fault).await?);
-                self.follow_detour(range).await
-            }
-            next => next,
-        }
+                Err(fault) => Box::pin(relay_after_failure(download, own, range.start, fault)).await?,
+            },
+            relay = relay_after_stall(download, own, range.start) => relay,
+        };
+        self.relay.insert(Box::new(relay)).next(range).await
     }
 
     /// As `next`, but of what the download itself brings only. The bytes can be touched, where others may be for `sendfile` alone.
     pub async fn arrived(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         arrived(&self.download, range, true).await
-    }
-
-    async fn follow_detour(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        let Some(detour) = &mut self.detour else { return Ok(None) };
-        loop {
-            let skip = range.start.saturating_sub(detour.at);
-            if skip < detour.left.len() as u64 {
-                break;
-            }
-            detour.at += detour.left.len() as u64;
-            match detour.source.chunk(&self.download.fetcher.telemetry).await? {
-                Some(chunk) => detour.left = chunk,
-                None if detour.total.is_none_or(|total| detour.at >= total) => return Ok(None),
-                None => return Err(Fault::internal("a source ended early on the way round the full disk")),
-            }
-        }
-        let skip = range.start.saturating_sub(detour.at);
-        let take = (detour.left.len() as u64 - skip).min(range.end - range.start);
-        // Both are at most the length of a buffer in memory.
-        let (skip, take) = (usize::try_from(skip).unwrap_or(0), usize::try_from(take).unwrap_or(0));
-        let mut out = detour.left.split_to(skip + take);
-        detour.at += out.len() as u64;
-        Ok(Some(out.split_off(skip)))
     }
 }
 
@@ -126,7 +133,7 @@ impl Drop for Reader {
 }
 
 /// The source was fine, only the store could not go on.
-pub(super) fn could_not_be_kept(fault: &Fault) -> bool {
+pub(crate) fn could_not_be_kept(fault: &Fault) -> bool {
     fault.whose == Whose::Disk || matches!(fault.cause, Cause::TooLarge { .. })
 }
 
@@ -158,24 +165,41 @@ async fn read(download: &Download, range: Range<u64>, is_to_be_touched: bool) ->
     blocking("read a growing file", move || growing.bytes(range)).await
 }
 
-/// The rest of this very version from a node of the site.
-async fn by_peer(download: &Download, from: u64) -> Option<Detour> {
-    let total = download.growing.total();
-    let peer = download.open_at_peer_for_one(from..total.unwrap_or(u64::MAX)).await?;
-    Some(Detour { source: Source::Peer(Box::new(peer)), left: Bytes::new(), at: from, total })
+/// Returns a relay for the rest of a download that has ended with `fault`, or the fault if a relay cannot help.
+async fn relay_after_failure(
+    download: &Arc<Download>,
+    own: Option<&OwnSources>,
+    from: u64,
+    mut fault: Fault,
+) -> Result<Relay, Fault> {
+    if could_not_be_kept(&fault) {
+        match Relay::around_store(download, from, fault).await {
+            Ok(relay) => return Ok(relay),
+            Err(next) => fault = next,
+        }
+    }
+    // After a digest mismatch, any byte that the reader has already received may be wrong.
+    let is_tainted = from > 0 && matches!(fault.cause, Cause::WrongDigest { .. });
+    match own.filter(|_| !is_tainted) {
+        Some(own) => Relay::from_own(download, &own.urls, from, fault).await,
+        None => Err(fault),
+    }
 }
 
-/// The same from upstream; `fault` when that is not possible.
-async fn by_upstream(download: &Download, from: u64, fault: Fault) -> Result<Detour, Fault> {
-    let version = Version { digest: None, ..download.version() };
-    let question = resume::question(version, from, None, true);
-    let Some(url) = download.terms.sources.first() else { return Err(fault) };
-    // Nothing could be compared here: only a validator that upstream confirms will do. No digest is checked, either, as
-    // with everything else that is passed on; the client does that.
-    if resume::strong_validator(version.fields).is_none() {
-        return Err(fault);
+/// Resolves once the download has stalled and one of the reader's own sources has responded, and otherwise never.
+async fn relay_after_stall(download: &Arc<Download>, own: Option<&OwnSources>, from: u64) -> Relay {
+    if let Some(own) = own {
+        loop {
+            let before = download.growing.present_bytes();
+            let progress = download.until(|| (download.growing.present_bytes() != before).then_some(()));
+            if tokio::time::timeout(own.timeout, progress).await.is_err() && !download.is_complete() {
+                break;
+            }
+        }
+        let stalled = Fault::internal("the shared download has stalled");
+        if let Ok(relay) = Box::pin(Relay::from_own(download, &own.urls, from, stalled)).await {
+            return relay;
+        }
     }
-    let (answer, part) = download.ask_upstream(url, version, &question, true).await?;
-    let total = version.total.or(part.total);
-    Ok(Detour { source: Source::Upstream(Box::new(answer)), left: Bytes::new(), at: part.at, total })
+    std::future::pending().await
 }

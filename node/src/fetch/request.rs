@@ -1,8 +1,7 @@
-//! Fetches ([`Fetch`]) and their results ([`Fetched`]). A fetch belongs to the node: it goes on when the client that began it leaves, and whoever wants
-//! the same meanwhile joins it ([`Requested`]).
+//! Describes a fetch ([`Fetch`]) and its outcome ([`Fetched`]), and runs the stages of a fetch: first the site, then
+//! upstream.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,27 +11,19 @@ use http::header::{AUTHORIZATION, COOKIE};
 use http::{HeaderMap, StatusCode};
 use imirror_protocol::NodeId;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use super::answer::Survey;
 use super::peers::Permission;
 use super::stored::is_right;
-use super::{Download, Downloads, Fetcher, NewDownload, Pace};
+use super::{Download, Fetcher, NewDownload, OtherContent, Pace};
 use crate::content::{KeyHash, Url};
 use crate::family::Wanted;
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
+use crate::fault::Fault;
 use crate::os::tasks;
 use crate::repository::Named;
 use crate::rules::version::tells_versions_apart;
 use crate::store::{Entry, ObjectId};
 use crate::upstream::Answer;
-
-/// A client for which there is an older version waits no longer for upstream.
-const OLDER_AFTER: Duration = Duration::from_secs(5);
-
-/// So long a request waits for the head of an answer of which nobody knows yet whether it can be shared.
-const DOUBT_MAX: Duration = Duration::from_secs(2);
 
 /// A wanted content, with all that is known before.
 #[derive(Clone)]
@@ -43,14 +34,10 @@ pub(crate) struct Fetch {
     pub(crate) sources: Vec<Url>,
     pub(crate) wanted: Wanted,
     pub(crate) cached: Option<Arc<Entry>>,
-    /// The answer of `Store::revealed` before the store was looked into.
-    pub(crate) looked_at: Option<u64>,
     /// A client insists (`no-cache`): caches on the way are told so.
     pub(crate) insist: bool,
     /// A date may confirm what is stored. A client that asks for all of it, without a condition, would get it anew.
     pub(crate) trusts_dates: bool,
-    /// Stored here, but damaged: it is no answer.
-    pub(crate) damaged: Option<ObjectId>,
     /// Nobody waits for it.
     pub(crate) ahead: Option<Ahead>,
     /// It is a client that wants it, not the node.
@@ -58,14 +45,21 @@ pub(crate) struct Fetch {
     /// The client's fields that go along: which sites its request has passed through, since one of them may be behind upstream, too, and which package
     /// manager asks. By RFC 9111 all that may matter to the answer.
     pub(crate) fields: HeaderMap,
-    /// It is no package manager's, and cached by RFC 9111 alone. The rest is for that.
-    pub(crate) by_rfc9111: bool,
-    /// When the stored answer was confirmed that the asking client has found: the entry itself learns of later ones.
-    pub(crate) confirmed_at: Option<Timestamp>,
-    /// The fields of the answer that are for the one alone who has begun the fetch.
-    pub(crate) own_fields: Arc<Mutex<HeaderMap>>,
-    /// A method that changes something has come between: the answer is not to be stored.
-    pub(crate) is_overtaken: Arc<AtomicBool>,
+    pub(crate) caching: Caching,
+}
+
+/// The caching rules that apply to a fetch, with the state that only those rules need.
+#[derive(Clone)]
+pub(crate) enum Caching {
+    /// Packages, metadata and other repository content, which the whole site shares.
+    Repository {
+        /// The value of `Store::revealed` before the caller's lookup. While it is unchanged, no second lookup is needed.
+        looked_at: Option<u64>,
+        /// A stored object that is damaged and therefore does not satisfy the fetch.
+        damaged: Option<ObjectId>,
+    },
+    /// Other content, which this node alone caches according to RFC 9111.
+    Rfc9111(OtherContent),
 }
 
 /// How something is fetched that nobody waits for yet.
@@ -85,17 +79,12 @@ impl Fetch {
             sources,
             wanted,
             cached: None,
-            looked_at: None,
             insist: false,
             trusts_dates: true,
-            damaged: None,
             ahead: None,
             is_for_client: false,
             fields: HeaderMap::new(),
-            by_rfc9111: false,
-            confirmed_at: None,
-            own_fields: Arc::default(),
-            is_overtaken: Arc::default(),
+            caching: Caching::Repository { looked_at: None, damaged: None },
         }
     }
 
@@ -116,7 +105,7 @@ impl Fetch {
 
     /// Had the two better not share an answer? One to credentials is for one client, and who insists on a new one wants none that was asked for
     /// before.
-    fn differs_from(&self, other: &Self) -> bool {
+    pub(super) fn differs_from(&self, other: &Self) -> bool {
         self.is_personal() || other.is_personal() || self.insist && !other.insist
     }
 
@@ -157,7 +146,16 @@ pub(crate) enum Fetched {
 }
 
 impl Fetched {
-    pub(super) fn unshared(answer: impl Into<Box<Answer>>) -> Self {
+    /// Returns whether the outcome gives a client the content, rather than an error or a refusal.
+    pub(super) fn has_content(&self) -> bool {
+        match self {
+            Self::Failed(_) | Self::Small(_) => false,
+            Self::Unshared(_, status) => status.is_success(),
+            _ => true,
+        }
+    }
+
+    pub(crate) fn unshared(answer: impl Into<Box<Answer>>) -> Self {
         let answer = answer.into();
         let status = answer.status;
         Self::Unshared(for_one(answer), status)
@@ -195,141 +193,54 @@ pub(crate) enum Holder {
 }
 
 impl Fetcher {
-    /// Brings a content here, or joins those who do so already; says whether it has joined. What may be a root goes through
-    /// `Snapshots::fetch`.
+    /// Fetches content, or joins a fetch of the same content. Also returns whether it has joined one. Top-level metadata
+    /// must go through `Snapshots::fetch` instead.
     pub(crate) async fn fetch(&self, fetch: Fetch) -> (Fetched, bool) {
-        let fetcher = self.clone();
-        self.share(fetch, |mut own| async move { fetcher.fetch_now(&mut own).await }.boxed()).await
-    }
-
-    /// Joins whoever fetches the same, else does the `work`; says whether it has joined. A client that has an older version does not wait for long, nor
-    /// one that has joined while nobody knows whether the answer can be shared. The fetch goes on, and the next client has its answer.
-    pub(crate) async fn share(&self, fetch: Fetch, work: impl FnOnce(Fetch) -> Work) -> (Fetched, bool) {
-        let (work, fetch, fetcher) = (work(fetch.clone()), Arc::new(fetch), self.clone());
-        let own = fetch.clone();
-        let work = async move { if fetcher.is_complete(&own).await { Fetched::Completed } else { work.await } };
-        let alone = || Fetched::Unshared(ForOne::default(), StatusCode::OK);
-        let Some((answer, work)) = self.join_or_begin(&fetch, work.boxed()) else { return (alone(), true) };
-        let (has_joined, had) = (work.is_none(), fetch.cached.is_some());
-        let fetched = answered(answer, work);
-        if fetch.by_rfc9111 && has_joined && !had {
-            let fetched = tokio::time::timeout(DOUBT_MAX, fetched).await;
-            // Nobody waits for an answer to this any more, until one could be shared.
-            let fetched = fetched.inspect_err(|_| self.0.unshared.insert(fetch.key, ()));
-            return (fetched.unwrap_or_else(|_| alone()), true);
+        if let Caching::Rfc9111(other) = &fetch.caching {
+            return self.fetch_other_content(&fetch, other).await;
         }
-        if fetch.by_rfc9111 || !had {
-            return (fetched.await, has_joined);
-        }
-        let fetched = tokio::time::timeout(OLDER_AFTER, fetched).await.unwrap_or_else(|_| {
-            let waited_ms = u64::try_from(OLDER_AFTER.as_millis()).unwrap_or(u64::MAX);
-            Fetched::Stale(Fault::new(Cause::NoAnswer { host: fetch.url.host().into(), waited_ms }))
+        let (waiter, leader) = self.enter(&fetch);
+        let (fetcher, mut fetch) = (self.clone(), fetch);
+        let work = leader.map(|leader| {
+            async move {
+                if let Some(leader) = leader.if_needed().await {
+                    leader.finish(fetcher.fetch_now(&mut fetch).await);
+                }
+            }
+            .boxed()
         });
-        (fetched, has_joined)
+        tasks::alongside("fetch", work, waiter.outcome()).await
     }
 
-    /// Joins a fetch of the same, else enters this one in the table and returns the work that has to be done for it. `None` if neither is to be: the
-    /// client had better ask for itself.
-    pub(crate) fn join_or_begin(&self, fetch: &Arc<Fetch>, work: Work) -> Option<(Pending, Option<Doing>)> {
-        let mut requested = self.downloads.0.requested.lock();
-        if let Some(other) = requested.get(&fetch.key) {
-            let is_unshared = || self.0.unshared.get(&fetch.key).is_some();
-            let is_alone = fetch.by_rfc9111 && (fetch.differs_from(&other.fetch) || is_unshared());
-            return (!is_alone).then(|| (other.answer.clone(), None));
-        }
-        // A download may have answered it since the caller looked: it is in its list before its fetch leaves this one.
-        if !fetch.by_rfc9111
-            && let Some(download) = self.downloads.join(&fetch.key)
-        {
-            return Some((watch::channel(Some(Fetched::Download(download))).1, None));
-        }
-        let (tell, answer) = watch::channel(None);
-        requested.insert(fetch.key, Requested { fetch: fetch.clone(), answer: answer.clone() });
-        let end = Leaving { downloads: self.downloads.clone(), key: fetch.key };
-        let work = async move {
-            let fetched = work.await;
-            // A download is in the list of downloads before its fetch leaves this one.
-            drop(end);
-            tell.send_replace(Some(fetched));
-        };
-        Some((answer, Some(work.boxed())))
-    }
-
-    /// Has it been answered between the caller's look into the store and this fetch's entry in the table? What a download has brought is in the
-    /// store before it leaves the list of downloads. What has to be signed is looked at by whoever checks that.
-    async fn is_complete(&self, fetch: &Fetch) -> bool {
-        if fetch.by_rfc9111 {
-            let is_growing = self.downloads.has(&fetch.key);
-            let stored = self.store.lookup(fetch.key).await.unwrap_or_default();
-            return is_growing || stored.is_some_and(|entry| Some(entry.confirmed_at()) > fetch.confirmed_at);
-        }
-        if fetch.cached.is_some()
-            || fetch.looked_at == Some(self.store.revealed())
-            || self.options.keyring(&fetch.url).is_some()
-        {
-            return false;
-        }
-        let found = self.find(&fetch.url, &fetch.wanted).await;
-        found.is_some_and(|entry| Some(entry.object) != fetch.damaged)
-    }
-
-    /// Asks the site, then upstream, whether or not others do so, too. A copy that a peer had, and that may be out of date, is then in the
-    /// store and in the fetch.
-    pub(crate) async fn fetch_now(&self, fetch: &mut Fetch) -> Fetched {
-        if fetch.by_rfc9111 && fetch.cached.is_some() {
-            self.telemetry.revalidated();
-        }
-        if fetch.wanted.digest().is_some() {
-            fetch.sources = self.options.all_sources(&fetch.url, std::mem::take(&mut fetch.sources));
-        }
-        // A signed root comes only from nodes that have been asked for its signature, too.
-        let is_upstreams = fetch.by_rfc9111 || self.options.keyring(&fetch.url).is_some();
-        let by_site = if is_upstreams { Err(Permission::default()) } else { self.fetch_from_site(fetch).await };
-        match by_site {
-            Ok(fetched) => fetched,
-            Err(permission) => {
-                let mut survey = Survey::default();
-                survey.permission = permission;
-                let fetched = self.fetch_from_mirrors(fetch, &mut survey).await;
-                survey.permission.learned(fetch, &fetched);
-                fetched
+    /// Fetches repository content from the site or else from upstream, without joining other requests. If a peer's copy
+    /// of metadata needs revalidation, that copy becomes `fetch.cached`.
+    pub(crate) fn fetch_now<'a>(&'a self, fetch: &'a mut Fetch) -> BoxFuture<'a, Fetched> {
+        async move {
+            if fetch.wanted.digest().is_some() {
+                fetch.sources = self.options.all_sources(&fetch.url, std::mem::take(&mut fetch.sources));
+            }
+            let from_site = if self.options.keyring(&fetch.url).is_some() {
+                // Signed metadata must come from the same source as its signature.
+                Err(Permission::default())
+            } else {
+                let overtaking = self.overtake_silent_peer(fetch.clone());
+                tokio::select! {
+                    biased;
+                    from_site = self.fetch_from_site(fetch) => from_site,
+                    fetched = overtaking => Ok(fetched),
+                }
+            };
+            match from_site {
+                Ok(fetched) => fetched,
+                Err(permission) => {
+                    let mut survey = Survey::default();
+                    survey.permission = permission;
+                    let fetched = self.fetch_from_mirrors(fetch, &mut survey).await;
+                    survey.permission.learned(fetch, &fetched);
+                    fetched
+                }
             }
         }
-    }
-}
-
-/// A fetch that has no answer yet. All who want the same at the same moment share that.
-pub(super) struct Requested {
-    pub(super) fetch: Arc<Fetch>,
-    answer: Pending,
-}
-
-/// Has the answer when it is there.
-type Pending = watch::Receiver<Option<Fetched>>;
-
-/// Brings a content here.
-type Work = BoxFuture<'static, Fetched>;
-
-/// The same, for all who wait for the answer.
-type Doing = BoxFuture<'static, ()>;
-
-/// Waits for an answer, and does the work for it if that is to be done here.
-pub(crate) async fn answered(mut answer: Pending, work: Option<Doing>) -> Fetched {
-    if let Some(work) = work {
-        tasks::see_through("fetch", work).await;
-    }
-    let fetched = answer.wait_for(Option::is_some).await.ok().and_then(|fetched| fetched.clone());
-    fetched.unwrap_or_else(|| Fetched::Failed(Fault::internal("asking upstream failed")))
-}
-
-/// Takes a fetch off the table, also when its task panics.
-struct Leaving {
-    downloads: Downloads,
-    key: KeyHash,
-}
-
-impl Drop for Leaving {
-    fn drop(&mut self) {
-        self.downloads.0.requested.lock().remove(&self.key);
+        .boxed()
     }
 }

@@ -1,30 +1,92 @@
 //! Upstream's answers for a shared cache (RFC 9111): they confirm what is stored, are stored themselves, or go to the one client alone that has asked.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use futures_util::FutureExt;
 use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
 
 use super::ahead::store_file;
-use super::mirrors::{Received, drop_partial};
-use super::{Fetch, Fetched, Fetcher, NewDownload, Source};
+use super::mirrors::{Received, drop_partial, left_over};
+use super::request::ForOne;
+use super::{Caching, Fetch, Fetched, Fetcher, NewDownload, Source};
 use crate::content::{KeyHash, Url};
 use crate::family::Class;
 use crate::fault::Fault;
-use crate::os::entropy;
+use crate::os::clock::Timestamp;
+use crate::os::{entropy, tasks};
 use crate::rules::{self, Admitted, Exchange, Head, Variants};
 use crate::store::{Entry, Plan};
 
 /// URLs remembered as having answers that cannot be shared.
 pub(super) const UNSHARED_MAX: usize = 8192;
 
+/// How long a request waits for another request's response while it is unknown whether that response can be shared.
+const SHARING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state of a fetch under RFC 9111.
+#[derive(Clone, Default)]
+pub(crate) struct OtherContent {
+    /// When the stored response had last been revalidated at the time of the lookup. The entry itself keeps changing.
+    pub(crate) confirmed_at: Option<Timestamp>,
+    /// Response headers that are meant only for the client that started the fetch, such as `Set-Cookie`.
+    pub(crate) own_fields: Arc<Mutex<HeaderMap>>,
+    /// Set when a request with an unsafe method invalidates the URL during the fetch. The response is then not stored.
+    pub(crate) is_overtaken: Arc<AtomicBool>,
+}
+
 impl Fetcher {
+    /// Fetches under RFC 9111, or joins an equivalent fetch. A request that cannot share the pending fetch gets an empty
+    /// [`Fetched::Unshared`], and must send its own request.
+    pub(super) async fn fetch_other_content(&self, fetch: &Fetch, other: &OtherContent) -> (Fetched, bool) {
+        let alone = || Fetched::Unshared(ForOne::default(), StatusCode::OK);
+        let (waiter, leader) = self.enter_as(fetch.key, fetch);
+        let Some(joined) = &waiter.joined else {
+            let (fetcher, fetch, other) = (self.clone(), fetch.clone(), other.clone());
+            let work = leader.map(|leader| {
+                async move {
+                    if let Some(leader) = leader.if_needed().await {
+                        leader.finish(fetcher.request_other_content(&fetch, &other).await);
+                    }
+                }
+                .boxed()
+            });
+            return (tasks::alongside("fetch", work, waiter.unbounded()).await, false);
+        };
+        if fetch.differs_from(joined) || self.0.unshared.get(&fetch.key).is_some() {
+            return (alone(), true);
+        }
+        if fetch.cached.is_some() {
+            return (waiter.unbounded().await, true);
+        }
+        let fetched = tokio::time::timeout(SHARING_TIMEOUT, waiter.unbounded()).await;
+        // Later requests for this URL do not wait either, until a response turns out to be shareable.
+        (fetched.inspect_err(|_| self.0.unshared.insert(fetch.key, ())).unwrap_or_else(|_| alone()), true)
+    }
+
+    async fn request_other_content(&self, fetch: &Fetch, other: &OtherContent) -> Fetched {
+        if fetch.cached.is_some() {
+            self.telemetry.revalidated();
+        }
+        let Some(source) = fetch.sources.first() else {
+            return Fetched::Failed(Fault::internal("there is nobody to ask"));
+        };
+        match self.fetch_from_mirror(fetch, source, left_over(&self.store, fetch).await).await {
+            Ok(received) => self.judge_for_all(fetch, other, received).await,
+            Err(fault) => Fetched::Failed(fault),
+        }
+    }
+
     /// Takes out of the store what is under a URL, in all its variants, and keeps out what is just coming.
     pub(crate) async fn forget_shared(&self, url: &Url) {
         let key = url.key_hash();
         let _shelf = self.0.shelf.lock().await;
-        for requested in self.downloads.0.requested.lock().values().filter(|requested| requested.fetch.url == *url) {
-            requested.fetch.is_overtaken.store(true, Ordering::Relaxed);
+        for pending in self.downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
+            if let Caching::Rfc9111(other) = &pending.fetch.caching {
+                other.is_overtaken.store(true, Ordering::Relaxed);
+            }
         }
         self.downloads.disown(&key);
         // Without the list no variant is found.
@@ -32,13 +94,13 @@ impl Fetcher {
     }
 
     /// Judges an answer by RFC 9111.
-    pub(super) async fn judge_for_all(&self, fetch: &Fetch, mut received: Received) -> Fetched {
+    async fn judge_for_all(&self, fetch: &Fetch, other: &OtherContent, mut received: Received) -> Fetched {
         let Received { answer, exchange, .. } = &mut received;
         // Without a date `Expires` says nothing.
         rules::date(&mut answer.fields, exchange.answered_at);
         let fetched = match fetch.cached.as_ref().filter(|_| answer.status == StatusCode::NOT_MODIFIED) {
-            Some(entry) => self.confirm(fetch, entry, &answer.fields, *exchange).await,
-            None => self.receive_for_all(fetch, received).await,
+            Some(entry) => self.confirm(fetch, other, entry, &answer.fields, *exchange).await,
+            None => self.receive_for_all(fetch, other, received).await,
         };
         match &fetched {
             Fetched::Unshared(..) if !fetch.is_personal() => self.0.unshared.insert(fetch.key, ()),
@@ -50,7 +112,14 @@ impl Fetcher {
 
     /// Confirms the stored answer; its head is brought up to date, if that may be stored. If it may not be for all any more, it goes. An answer to
     /// credentials says nothing about others: it takes nothing out of the store.
-    async fn confirm(&self, fetch: &Fetch, entry: &Arc<Entry>, fields: &HeaderMap, exchange: Exchange) -> Fetched {
+    async fn confirm(
+        &self,
+        fetch: &Fetch,
+        other: &OtherContent,
+        entry: &Arc<Entry>,
+        fields: &HeaderMap,
+        exchange: Exchange,
+    ) -> Fetched {
         let mut own = rules::own_fields(fields);
         let for_all = match fetch.is_personal() {
             true => {
@@ -59,7 +128,7 @@ impl Fetcher {
             }
             false => fields.clone(),
         };
-        *fetch.own_fields.lock() = own;
+        *other.own_fields.lock() = own;
         let head = Head { status: entry.head.status, fields: rules::updated(&entry.head.fields, &for_all, exchange) };
         let storable = rules::storable(&fetch.fields, head.status, &head.fields);
         if storable.is_err() && fetch.is_personal() {
@@ -67,7 +136,7 @@ impl Fetcher {
         }
         let _shelf = self.0.shelf.lock().await;
         let known = self.store.lookup(entry.key).await.unwrap_or_default();
-        if fetch.is_overtaken.load(Ordering::Relaxed) || known.is_none_or(|known| known.object != entry.object) {
+        if other.is_overtaken.load(Ordering::Relaxed) || known.is_none_or(|known| known.object != entry.object) {
             return Fetched::Completed;
         }
         if let Err(reason) = storable {
@@ -80,7 +149,7 @@ impl Fetcher {
     }
 
     /// A whole answer: a download begins, unless it must not be shared.
-    async fn receive_for_all(&self, fetch: &Fetch, received: Received) -> Fetched {
+    async fn receive_for_all(&self, fetch: &Fetch, other: &OtherContent, received: Received) -> Fetched {
         let Received { answer, partial: mut taken_up, exchange } = received;
         let is_rest = taken_up.is_some();
         let status = if is_rest { StatusCode::OK } else { answer.status };
@@ -107,7 +176,7 @@ impl Fetcher {
             return unshared(answer);
         }
         let _shelf = self.0.shelf.lock().await;
-        if fetch.is_overtaken.load(Ordering::Relaxed) {
+        if other.is_overtaken.load(Ordering::Relaxed) {
             return unshared(answer);
         }
         let key = match self.place(fetch, &answer.fields).await {
@@ -126,7 +195,7 @@ impl Fetcher {
         }
         let head = Head { status, fields: rules::kept_fields(&answer.fields, exchange) };
         let plan = Plan::new(fetch.url.clone(), key, Class::Other, head, answer.body.length());
-        *fetch.own_fields.lock() = rules::own_fields(&answer.fields);
+        *other.own_fields.lock() = rules::own_fields(&answer.fields);
         let (source, fields) = (Source::Upstream(Box::new(answer)), fetch.request_fields(&self.hops));
         self.begin(NewDownload { taken_up, ..NewDownload::new(plan, source, fetch.sources.clone(), fields) })
     }

@@ -169,9 +169,12 @@ pub(crate) fn is_right(entry: &Entry, wanted: &Wanted) -> bool {
 }
 
 pub(crate) fn known(wanted: &Wanted, entry: &Entry, now: Timestamp) -> Facts {
+    // The file was once listed in metadata that this node no longer has. Newer metadata may list another build, so
+    // upstream's freshness lifetime is not trusted.
+    let has_lost_metadata = entry.digest.is_some() && wanted.digest().is_none();
     Facts {
         unconfirmed_for: now.since(entry.confirmed_at()),
         immutable: wanted.digest().is_some() && entry.digest.as_ref() == wanted.digest(),
-        lifetime: packages::lifetime(&entry.head.fields),
+        lifetime: packages::lifetime(&entry.head.fields).filter(|_| !has_lost_metadata),
     }
 }

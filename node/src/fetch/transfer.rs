@@ -97,7 +97,7 @@ impl Transfer {
     /// while the rest is asked for beside it, where that can be, and whatever comes first counts.
     async fn next(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
         let is_peer = matches!(self.source, Source::Peer(_));
-        let mut chunk = pin!(self.source.chunk(&download.fetcher.telemetry));
+        let mut chunk = pin!(self.source.chunk(Some(&download.fetcher.telemetry)));
         if is_peer {
             return chunk.await;
         }

@@ -116,9 +116,17 @@ async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
         let answer = ask(proxy, &fetch, form, fields).await?;
         return Ok(Some(proxy.small_reply(asked, &led_back(proxy, answer, Some(asked.url.clone())).await?)));
     }
-    let asking = proxy.clone();
-    let work = |own| async move { bring(&asking, &own, form).await }.boxed();
-    let (fetched, has_joined) = fetcher.share(fetch.clone(), work).await;
+    let (waiter, leader) = fetcher.enter(&fetch);
+    let (asking, own) = (proxy.clone(), fetch.clone());
+    let work = leader.map(|leader| {
+        async move {
+            if let Some(leader) = leader.if_needed().await {
+                leader.finish(bring(&asking, &own, form).await);
+            }
+        }
+        .boxed()
+    });
+    let (fetched, has_joined) = tasks::alongside("fetch", work, waiter.outcome()).await;
     let max = page::OUTPUT_MAX as u64;
     let (entry, outcome) = match fetched {
         Fetched::Small(answer) => return Ok(Some(proxy.small_reply(asked, &answer))),

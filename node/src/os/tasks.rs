@@ -34,6 +34,26 @@ pub async fn see_through(name: &'static str, work: impl Future<Output = ()> + Se
     poll_fn(|cx| unfinished.work.poll_unpin(cx)).await;
 }
 
+/// Runs `work`, if there is any, as [`see_through`] does, and meanwhile waits for `waiting`. Unfinished work continues as
+/// a task when `waiting` resolves.
+pub async fn alongside<T>(
+    name: &'static str,
+    work: Option<BoxFuture<'static, ()>>,
+    waiting: impl Future<Output = T>,
+) -> T {
+    let working = async {
+        if let Some(work) = work {
+            see_through(name, work).await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        never = working => never,
+        done = waiting => done,
+    }
+}
+
 struct Unfinished {
     name: &'static str,
     work: Fuse<BoxFuture<'static, ()>>,

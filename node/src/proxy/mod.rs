@@ -34,15 +34,15 @@ pub use shortcut::{AtOnce, Line, LineRef, Shortcut};
 use crate::cluster::site::Tally;
 use crate::config;
 use crate::content::Url;
-use crate::family::{Class, Classified, Family, Wanted, called, classify, is_libostree};
-use crate::fault::Fault;
-use crate::fetch::{Download, Fetch, Fetched, Fetcher, Handles, is_right};
+use crate::family::{Class, Classified, Family, Wanted, Which, called, classify, is_libostree};
+use crate::fault::{Cause, Fault};
+use crate::fetch::{Caching, Download, Fetch, Fetched, Fetcher, Handles, is_right};
 use crate::repository::Named;
 use crate::repository::signature::Signature;
 use crate::rules::packages::Demand;
 use crate::rules::quirks::is_above;
 use crate::rules::{Reuse, hops, tells_who_asks};
-use crate::snapshots::{Handing, Snapshots};
+use crate::snapshots::{Handing, Reconsidered, Snapshots};
 use crate::store::{Blob, Entry};
 use crate::telemetry::Outcome;
 use crate::upstream::{OutBody, introduction};
@@ -158,10 +158,26 @@ impl Proxy {
             refused = Some(reply);
         }
         let current = snapshots.reconsider(url, &asked.sources, asked.client, named, &wanted).await;
-        match refused {
-            Some(reply) if current.digest() == wanted.digest() => reply,
-            _ => self.serve_wanted(asked, current, epoch).await,
+        match (current, refused) {
+            (Reconsidered::Enforced(current), Some(reply)) if current.digest() == wanted.digest() => reply,
+            (Reconsidered::Enforced(current), _) => self.serve_wanted(asked, current, epoch).await,
+            (Reconsidered::Disputed(current), _) => self.serve_disputed(asked, current, epoch).await,
         }
+    }
+
+    /// Serves a package whose checksum every source has contradicted (see [`Reconsidered::Disputed`]).
+    async fn serve_disputed(&self, asked: &Asked, wanted: Wanted, epoch: u64) -> Result<Reply, Fault> {
+        let mut reply = match self.serve_wanted(asked, wanted.clone(), epoch).await {
+            // A response of another length than the expected one is not even downloaded.
+            Err(fault) if matches!(fault.cause, Cause::Malformed { .. }) => {
+                return self.pass_own(asked, &Wanted { which: Which::Current, ..wanted }).await;
+            }
+            reply => reply?,
+        };
+        if let Content::Growing(reader, _) = &mut reply.content {
+            reader.accept_mismatch_from(&asked.sources);
+        }
+        Ok(reply)
     }
 
     /// From the store, from a download in progress, else fetched. `epoch` is that of the generations before they were asked.
@@ -197,7 +213,8 @@ impl Proxy {
                     return Ok(reply);
                 }
                 let mut fetch = asked.to_fetch(&wanted);
-                (fetch.looked_at, fetch.insist) = (Some(looked_at), demand.revalidate);
+                fetch.caching = Caching::Repository { looked_at: Some(looked_at), damaged: None };
+                fetch.insist = demand.revalidate;
                 fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
                 if fetch.cached.is_some() {
                     self.telemetry.revalidated();
@@ -270,13 +287,18 @@ impl Proxy {
         fetched: Fetched,
         has_joined: bool,
     ) -> Result<Reply, Fault> {
+        if self.contradicts_client(asked, wanted, &fetched).await {
+            return self.pass_own(asked, wanted).await;
+        }
         let had = cached.is_some();
         let stored = async |asked: &Asked, cached: Cached, outcome| {
             // A peer, or a new generation, may have brought it meanwhile.
             let found = if cached.is_some() { cached } else { self.cached(asked, wanted).await };
-            let gone = || Fault::internal("what is stored went away in the meantime; ask again");
-            let (entry, blob) = found.ok_or_else(gone)?;
-            Ok(self.stored_reply(asked, entry, blob, outcome))
+            match found {
+                Some((entry, blob)) => Ok(self.stored_reply(asked, entry, blob, outcome)),
+                // It has been evicted or purged since.
+                None => self.pass_own(asked, wanted).await,
+            }
         };
         match fetched {
             Fetched::Download(download) => {
@@ -301,7 +323,7 @@ impl Proxy {
                 // An answer to somebody else's request for a part, or to one for all where this client wants a part, is of no use.
                 let answer = answer.lock().take().filter(|answer| answer.status != StatusCode::PARTIAL_CONTENT);
                 let reply = match answer.filter(|_| !asked.fields.contains_key(RANGE)) {
-                    Some(answer) => self.passed_reply(*answer),
+                    Some(answer) => self.unstored_reply(asked, wanted, *answer),
                     None => self.pass_own(asked, wanted).await?,
                 };
                 self.note_handed_out(asked, reply.status, Handing::Passed);
@@ -310,6 +332,26 @@ impl Proxy {
             Fetched::NextRoot(_) => Err(Fault::internal("a root does not come alone")),
             Fetched::Failed(fault) => Err(fault),
         }
+    }
+
+    /// Returns whether `fetched` would serve an unconfirmed copy of another build than the client's metadata lists.
+    async fn contradicts_client(&self, asked: &Asked, wanted: &Wanted, fetched: &Fetched) -> bool {
+        let peer_copy = match fetched {
+            Fetched::Stale(_) | Fetched::Older => None,
+            Fetched::Download(download) if download.expected().is_some() => Some(download),
+            _ => return false,
+        };
+        let Some(expected) = self.snapshots.unenforced_digest(&asked.key, wanted, asked.client).await else {
+            return false;
+        };
+        let actual = match (peer_copy, self.find(&asked.key, wanted).await) {
+            (Some(download), _) => download.plan().digest.clone(),
+            (None, Some(entry)) => {
+                self.store.with_digest(&entry, expected.algorithm()).await.ok().and_then(|entry| entry.digest.clone())
+            }
+            (None, None) => None,
+        };
+        actual.is_some_and(|actual| actual.algorithm() == expected.algorithm() && actual != expected)
     }
 
     /// A client that gets a root will ask for what that one names.

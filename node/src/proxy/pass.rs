@@ -3,15 +3,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ALLOW, HeaderName, MAX_FORWARDS, RANGE};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use http::header::{ALLOW, CONTENT_ENCODING, HeaderName, MAX_FORWARDS, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::reply::{CACHE_STATUS, set_length};
-use super::{Asked, Content, Proxy, Reply};
+use super::{Asked, Content, Proxy, Reply, Segments};
 use crate::family::Wanted;
 use crate::fault::Fault;
 use crate::fetch::SmallAnswer;
 use crate::rules::hops::append_via;
+use crate::rules::packages::is_web_page;
 use crate::telemetry::Outcome;
 use crate::upstream::{Answer, OutBody, Patience, Request};
 
@@ -38,20 +41,40 @@ impl Proxy {
     }
 
     /// Asks for this client alone: content that cannot be shared, and HEAD of a file that is not stored.
-    pub(crate) async fn pass_own(&self, asked: &Asked, wanted: &Wanted) -> Result<Reply, Fault> {
-        let is_condition = |name: &HeaderName| name.as_str().starts_with("if-") || *name == RANGE;
-        let conditions = asked.fields.iter().filter(|(name, _)| is_condition(name));
-        let mut fetch = asked.to_fetch(wanted);
-        fetch.fields.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
-        Ok(self.passed_reply(self.fetcher.fetch_for_one(&fetch, &asked.method).await?))
+    pub(crate) fn pass_own<'a>(&'a self, asked: &'a Asked, wanted: &'a Wanted) -> BoxFuture<'a, Result<Reply, Fault>> {
+        async move {
+            let is_condition = |name: &HeaderName| name.as_str().starts_with("if-") || *name == RANGE;
+            let conditions = asked.fields.iter().filter(|(name, _)| is_condition(name));
+            let mut fetch = asked.to_fetch(wanted);
+            fetch.fields.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
+            Ok(self.unstored_reply(asked, wanted, self.fetcher.fetch_for_one(&fetch, &asked.method).await?))
+        }
+        .boxed()
+    }
+
+    /// Passes repository content on without storing it. Content with an expected digest is still verified, and resumed
+    /// after a failure. Anything else is forwarded as upstream sent it.
+    pub(super) fn unstored_reply(&self, asked: &Asked, wanted: &Wanted, answer: Answer) -> Reply {
+        let is_content = asked.method == Method::GET
+            && answer.status == StatusCode::OK
+            && !answer.fields.contains_key(CONTENT_ENCODING)
+            && !is_web_page(&answer.fields);
+        if !is_content || wanted.digest().is_none() {
+            return self.passed_reply(answer);
+        }
+        let (fields, from, length) = (answer.fields.clone(), answer.via.to_string(), answer.body.length());
+        let reader = Box::new(self.fetcher.relay(&asked.to_fetch(wanted), answer));
+        self.forwarded(StatusCode::OK, fields, from, Content::Growing(reader, Segments::whole(length)))
     }
 
     pub(crate) fn passed_reply(&self, answer: Answer) -> Reply {
-        let mut fields = answer.fields;
+        self.forwarded(answer.status, answer.fields, answer.via.to_string(), Content::Passed(Box::new(answer.body)))
+    }
+
+    fn forwarded(&self, status: StatusCode, mut fields: HeaderMap, from: String, content: Content) -> Reply {
         append_via(&mut fields, &self.hops.via);
         fields.append(CACHE_STATUS, self.hops.cache_status(Outcome::Pass));
-        let (from, content) = (Some(answer.via.to_string()), Content::Passed(Box::new(answer.body)));
-        Reply { status: answer.status, fields, content, outcome: Outcome::Pass, from }
+        Reply { status, fields, content, outcome: Outcome::Pass, from: Some(from) }
     }
 
     pub(crate) fn small_reply(&self, asked: &Asked, answer: &SmallAnswer) -> Reply {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use http::HeaderMap;
+use http::{Method, StatusCode};
 
 use super::Proxy;
 use crate::family::classify;
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Download, Fetch, Fetched, Reader, own_fields};
+use crate::fetch::{Caching, Fetch, Fetched, OtherContent, Reader, own_fields};
 use crate::repository::Named;
 use crate::rules::Version;
 use crate::rules::version::Comparison;
@@ -20,35 +20,46 @@ impl Proxy {
     /// Upstream cannot be reached, or has another version now.
     pub async fn rescue(&self, entry: &Arc<Entry>) -> Result<Reader, Fault> {
         self.store.drop_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
-        let download = match self.downloads.join(&entry.key) {
-            Some(download) => download,
+        let reader = match self.downloads.join(&entry.key) {
+            Some(download) => download.reader(),
             None => self.fetch_again(entry).await?,
         };
+        let download = &reader.download;
         let theirs = Version { total: download.total(), ..download.version() };
         let is_same = entry.version().compare(theirs, true) == Comparison::Same && theirs.total == Some(entry.size);
         let changed = || Fault::new(Cause::Changed { host: entry.url.host().into() });
-        if is_same { Ok(download.reader()) } else { Err(changed()) }
+        if is_same { Ok(reader) } else { Err(changed()) }
     }
 
-    async fn fetch_again(&self, entry: &Entry) -> Result<Arc<Download>, Fault> {
+    async fn fetch_again(&self, entry: &Entry) -> Result<Reader, Fault> {
+        let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
         let mut named = classify(&entry.url);
         named.digest = named.digest.or_else(|| entry.digest.clone());
-        let by_rfc9111 = !named.class.is_ours();
         let sources = self.options.repos.resolve(&entry.url).sources;
-        let fetch = Fetch {
-            key: entry.key,
-            damaged: Some(entry.object),
-            is_for_client: true,
-            fields: if by_rfc9111 { own_fields() } else { HeaderMap::new() },
-            by_rfc9111,
-            ..Fetch::new(Named { key: entry.url.clone(), sources }, named.wanted())
+        let mut fetch = Fetch::new(Named { key: entry.url.clone(), sources }, named.wanted());
+        (fetch.key, fetch.is_for_client) = (entry.key, true);
+        let (fetched, _) = if named.class.is_ours() {
+            fetch.caching = Caching::Repository { looked_at: None, damaged: Some(entry.object) };
+            self.snapshots.fetch(fetch.clone()).await
+        } else if entry.key == entry.url.key_hash() {
+            (fetch.caching, fetch.fields) = (Caching::Rfc9111(OtherContent::default()), own_fields());
+            self.fetcher.fetch(fetch.clone()).await
+        } else {
+            // The request headers that selected this variant are no longer known.
+            return Err(unavailable());
         };
-        // Of a variant nobody knows any more what was asked for.
-        let is_variant = by_rfc9111 && entry.key != entry.url.key_hash();
-        match if is_variant { Fetched::Completed } else { self.snapshots.fetch(fetch).await.0 } {
-            Fetched::Download(download) => Ok(download),
-            Fetched::Failed(fault) => Err(fault),
-            _ => Err(Fault::internal("the damaged object cannot be had again")),
-        }
+        let answer = match fetched {
+            Fetched::Download(download) => return Ok(download.reader()),
+            Fetched::Failed(fault) => return Err(fault),
+            Fetched::Unshared(answer, StatusCode::OK) => answer.lock().take(),
+            // Another request has stored the content again in the meantime.
+            Fetched::Completed => None,
+            _ => return Err(unavailable()),
+        };
+        let answer = match answer {
+            Some(answer) => *answer,
+            None => self.fetcher.fetch_for_one(&fetch, &Method::GET).await?,
+        };
+        if answer.status == StatusCode::OK { Ok(self.fetcher.relay(&fetch, answer)) } else { Err(unavailable()) }
     }
 }

@@ -72,7 +72,7 @@ impl Proxy {
                 drop(reader);
             });
         }
-        let reader = Box::new(download.reader());
+        let reader = Box::new(download.reader().with_own_sources(&asked.sources));
         selected.into_reply(outcome, Some(download.source()), |segments| Content::Growing(reader, segments))
     }
 

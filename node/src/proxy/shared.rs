@@ -10,7 +10,7 @@ use super::{Asked, Cached, Proxy, Reply};
 use crate::content::Url;
 use crate::family::{cache_key, classify};
 use crate::fault::Fault;
-use crate::fetch::{Download, Fetch, Fetched};
+use crate::fetch::{Caching, Download, Fetch, Fetched, OtherContent};
 use crate::os::tasks;
 use crate::repository::Named;
 use crate::rules::cache_control::Directives;
@@ -100,8 +100,8 @@ impl Proxy {
             download = self.downloads.join_in_progress(&fetch.key).await;
             entry = self.store.lookup(fetch.key).await.unwrap_or_default();
         }
-        fetch.confirmed_at = entry.as_ref().map(|entry| entry.confirmed_at());
-        (fetch.own_fields, fetch.is_overtaken) = Default::default();
+        let confirmed_at = entry.as_ref().map(|entry| entry.confirmed_at());
+        fetch.caching = Caching::Rfc9111(OtherContent { confirmed_at, ..OtherContent::default() });
         let cached = match entry {
             Some(entry) => self.store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
             None => None,
@@ -112,7 +112,10 @@ impl Proxy {
 
     /// Asks upstream, and returns the client's answer; nothing when it has to look again.
     async fn fetch_for_all(&self, asked: &Asked, fetch: &mut Fetch, cached: Cached) -> Result<Option<Reply>, Fault> {
-        let own = fetch.own_fields.clone();
+        let own = match &fetch.caching {
+            Caching::Rfc9111(other) => other.own_fields.clone(),
+            Caching::Repository { .. } => Arc::default(),
+        };
         let (fetched, has_joined) = self.fetcher.fetch(fetch.clone()).await;
         let failure = match &fetched {
             Fetched::Unshared(_, status) => Some(Failure::Status(*status)),
@@ -187,7 +190,8 @@ fn to_fetch(asked: &Asked) -> Fetch {
     let sources = shared.iter().map(|_| asked.url.clone()).collect();
     let named = Named { key: asked.key.clone(), sources };
     let mut fetch = Fetch::new(named, classify(&asked.key).wanted());
-    (fetch.by_rfc9111, fetch.insist) = (true, Demand::of(&asked.fields).revalidate);
+    fetch.caching = Caching::Rfc9111(OtherContent::default());
+    fetch.insist = Demand::of(&asked.fields).revalidate;
     fetch.fields = shared.unwrap_or(fields);
     fetch
 }

@@ -8,7 +8,6 @@
 mod lists;
 mod manifest;
 mod name;
-mod passed;
 mod tags;
 
 use std::cmp::Ordering;
@@ -52,7 +51,7 @@ pub async fn answer(proxy: &Proxy, asked: Asked) -> Reply {
     let answered = match (kind, &digest) {
         (Kind::Manifest, Some(digest)) => manifest::get(proxy, &asked, digest).await,
         (Kind::Manifest, None) => tags::manifest(proxy, &asked).await,
-        (Kind::Blob, _) => Ok(whole(proxy, &url, proxy.answer(asked, None).await)),
+        (Kind::Blob, _) => Ok(proxy.answer(asked, None).await),
         (Kind::List, _) => lists::get(proxy, &asked).await,
     };
     let mut reply = answered.unwrap_or_else(|fault| proxy.refuse(&fault, &url));
@@ -72,18 +71,6 @@ fn rate_limited(url: &Url, reply: &Reply) -> Reply {
     let mut limited = refusal(reply.status, "TOOMANYREQUESTS", &format!("{} answered 429", url.authority()));
     limited.fields.extend(reply.fields.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
     limited
-}
-
-/// A body that only passes through is resumed like others.
-fn whole(proxy: &Proxy, url: &Url, reply: Reply) -> Reply {
-    let content = match reply.content {
-        Content::Passed(body) if reply.status == StatusCode::OK => match body.length() {
-            Some(total) => Content::Live(passed::whole(proxy.clone(), url.clone(), *body, total)),
-            None => Content::Passed(body),
-        },
-        content => content,
-    };
-    Reply { content, ..reply }
 }
 
 /// A registry that has had enough of this node has had enough of the address which all nodes share.

@@ -16,7 +16,7 @@ use super::storing::{Head, NotStored, date, filtered, is_end_to_end, refuse, upd
 use super::version::add_tags;
 use crate::config::{Freshness, Window};
 use crate::content::Url;
-use crate::family::{self, Class, Wanted};
+use crate::family::{self, Class, InRegistry, Wanted};
 use crate::os::clock::Timestamp;
 
 /// The parts of a client's request that affect whether a cached copy can be served.
@@ -86,7 +86,9 @@ pub fn decide(class: Class, known: Option<Facts>, demand: Demand, policy: &Fresh
 pub fn storable(url: &Url, status: StatusCode, fields: &HeaderMap) -> Result<(), NotStored> {
     let control = Directives::of(fields);
     refuse(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
-    refuse(control.has("private"), NotStored::Private)?;
+    // Some registries' storage marks every layer as private, although the node requests layers without an account.
+    let is_public = InRegistry::at(url.path()).is_some_and(|content| content.digest().is_some());
+    refuse(control.has("private") && !is_public, NotStored::Private)?;
     refuse(control.has("no-store"), NotStored::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
     let mut varies_by = fields.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));

@@ -22,6 +22,7 @@ use crate::content::{Algorithm, Digest, Url};
 use crate::family::classify;
 use crate::fault::Fault;
 use crate::fetch::{Fetch, Fetched, Fetcher, Handles, Pace};
+use crate::os::tasks;
 use crate::repository::{Listed, metalink, root};
 use crate::rules::Reuse;
 use crate::rules::packages::Demand;
@@ -29,7 +30,7 @@ use client_roots::{ClientRoots, Followed};
 use signatures::content;
 
 pub use client_roots::Caller;
-pub(crate) use promises::Handing;
+pub(crate) use promises::{Handing, Reconsidered};
 
 /// Roots that are known to be signed by whom they must be.
 const TRUSTED_MAX: usize = 4096;
@@ -77,8 +78,17 @@ impl Snapshots {
 
     /// Brings here what may be a root: of that only what may be handed out. Says whether it has joined others who want the same.
     pub(crate) async fn fetch(&self, fetch: Fetch) -> (Fetched, bool) {
+        let (waiter, leader) = self.fetcher.enter(&fetch);
         let snapshots = self.clone();
-        self.fetcher.share(fetch, |own| async move { snapshots.fetch_now(own).await }.boxed()).await
+        let work = leader.map(|leader| {
+            async move {
+                if let Some(leader) = leader.if_needed().await {
+                    leader.finish(snapshots.fetch_now(fetch).await);
+                }
+            }
+            .boxed()
+        });
+        tasks::alongside("fetch", work, waiter.outcome()).await
     }
 
     /// The same, whether or not others do so, too.

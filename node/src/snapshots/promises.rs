@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::{Caller, Snapshots};
-use crate::content::Url;
+use crate::content::{Digest, Url};
 use crate::family::{Class, Classified, Wanted, Which, classify, digest_list, has_version};
 use crate::fetch::Download;
 use crate::os::tasks;
@@ -22,6 +22,15 @@ pub(crate) enum Handing<'a> {
     Growing(&'a Arc<Download>),
     /// Nobody here knows it.
     Passed,
+}
+
+/// What to serve after upstream has contradicted an expected checksum.
+pub(crate) enum Reconsidered {
+    /// The newest known checksum is enforced.
+    Enforced(Wanted),
+    /// Every source contradicts the newest known checksum. The client gets what upstream sends, as it would without a
+    /// node, but only content that matches is stored, because the rest may have been damaged in transit.
+    Disputed(Wanted),
 }
 
 /// How long the first byte waits for a list of digests; it is short. After that what is known has to do.
@@ -96,7 +105,7 @@ impl Snapshots {
     /// Looks the digest up again after upstream has contradicted the `promised` one. `named` is the digest in the name alone.
     ///
     /// If the newest known one is contradicted, too, upstream is asked for a newer root. If nobody has the file that it names, or nobody is
-    /// left to ask, a client gets what it would get from upstream.
+    /// left to ask, the content is disputed.
     pub(crate) async fn reconsider(
         &self,
         url: &Url,
@@ -104,7 +113,7 @@ impl Snapshots {
         client: Option<Caller>,
         named: &Classified,
         promised: &Wanted,
-    ) -> Wanted {
+    ) -> Reconsidered {
         let generations = &self.options.generations;
         let mut current = self.wanted(url, named, None).await;
         if self.is_contradicted(url, &current).await {
@@ -119,7 +128,7 @@ impl Snapshots {
                 let are_distrusted = || sources.iter().all(|source| self.upstreams.is_distrusted(source));
                 let are_all_asked = self.contradicted.get(&key).unwrap_or_default();
                 if are_all_asked || are_distrusted() {
-                    return Wanted { which: Which::Current, ..newest };
+                    return Reconsidered::Disputed(newest);
                 }
                 // The repository stands by it: upstream is given another chance.
                 self.contradicted.remove(&key);
@@ -132,7 +141,17 @@ impl Snapshots {
         {
             self.state.client_roots.note(client, &root, None);
         }
-        current
+        Reconsidered::Enforced(current)
+    }
+
+    /// Returns the digest that the client's metadata lists for a package, if `wanted` does not enforce one. A copy that
+    /// upstream has not confirmed must not be served against this digest.
+    pub(crate) async fn unenforced_digest(&self, url: &Url, wanted: &Wanted, client: Option<Caller>) -> Option<Digest> {
+        if wanted.class != Class::Package || wanted.digest().is_some() {
+            return None;
+        }
+        let of_client = |root: &Url| self.state.client_roots.get(client?, root);
+        self.options.generations.promise(url, of_client).await.map(|promise| promise.digest)
     }
 
     /// Sees to it that the metadata is current which says what a client wants. A client that asks for a package on a connection on which it has got

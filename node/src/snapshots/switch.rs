@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt};
+use http::StatusCode;
 
 use super::Snapshots;
 use crate::content::{KeyHash, Url};
 use crate::family::{self, Listing, classify};
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Download, Fetch, Fetched, Flaw, Holder, NextRoot, answered, confirm_again};
+use crate::fetch::{Download, Fetch, Fetched, Flaw, Holder, NewDownload, NextRoot, confirm_again, could_not_be_kept};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::metalink::Root;
@@ -55,12 +56,17 @@ impl Snapshots {
                         self.store.pair(&entry).await;
                         return Fetched::Download(download);
                     }
+                    if download.was_refused_by_store() {
+                        return Fetched::Download(download);
+                    }
                     Fetched::Failed(Fault::internal("no mirror has the version that the metalink names"))
                 }
                 Fetched::Replaced(entry) => {
                     self.store.pair(&entry).await;
                     return Fetched::Replaced(entry);
                 }
+                // The mirror has a version of the permitted length, but this node cannot store it.
+                passed @ Fetched::Unshared(_, StatusCode::OK) if self.store.is_degraded() => return passed,
                 other => other,
             };
             // An unreachable upstream has no older version either.
@@ -88,18 +94,11 @@ impl Snapshots {
         let key = KeyHash::of(format!("next {}", fetch.url).as_bytes());
         download.plan = Plan { key, digest: fetch.wanted.digest().cloned(), ..download.plan };
         (download.terms.hold_back, download.terms.on_complete, download.terms.pace) = (false, None, None);
+        // Another request may be switching to this generation already.
+        let (waiter, Some(leader)) = self.fetcher.enter_as(key, fetch) else { return Fetched::Older };
         let (snapshots, old) = (self.clone(), fetch.clone());
-        let work = async move {
-            let brought = match snapshots.fetcher.start(download) {
-                Ok(download) => snapshots.bring_in(&old, &from, &download).await,
-                Err((fault, _)) => Err(fault),
-            };
-            brought.unwrap_or_else(Fetched::Failed)
-        };
-        // It is being brought in already.
-        let requested = self.fetcher.join_or_begin(&Arc::new(Fetch { key, ..fetch.clone() }), work.boxed());
-        let Some((answer, Some(work))) = requested else { return Fetched::Older };
-        let brought = answered(answer, Some(work));
+        let work = async move { leader.finish(snapshots.store_or_pass_on(&old, &from, download).await) };
+        let brought = tasks::alongside("fetch", Some(work.boxed()), waiter.unbounded());
         let fetched = match fetch.cached {
             Some(_) => match tokio::time::timeout(PATIENCE, brought).await {
                 Ok(Fetched::Failed(fault)) => Fetched::Stale(fault),
@@ -110,6 +109,30 @@ impl Snapshots {
         };
         permission.learned(fetch, &fetched);
         fetched
+    }
+
+    /// Switches to new top-level metadata. If the store cannot take it, clients get it unstored, because they would
+    /// otherwise see no updates for as long as the disk is full.
+    async fn store_or_pass_on(&self, fetch: &Fetch, from: &Holder, download: NewDownload) -> Fetched {
+        let (fault, unstored) = match self.fetcher.start(download) {
+            Ok(download) => match self.bring_in(fetch, from, &download).await {
+                Ok(fetched) => return fetched,
+                Err(fault) => {
+                    let is_refused = download.was_refused_by_store() || could_not_be_kept(&fault);
+                    (fault, is_refused.then_some(Fetched::Download(download)))
+                }
+            },
+            Err((fault, answer)) => (fault, answer.map(Fetched::unshared)),
+        };
+        // A signature can be verified only for stored metadata.
+        match unstored.filter(|_| self.options.keyring(&fetch.url).is_none()) {
+            Some(fetched) => {
+                // The checksums of the old generation do not apply to clients that have the new one.
+                self.options.generations.forget(&fetch.url);
+                fetched
+            }
+            None => Fetched::Failed(fault),
+        }
     }
 
     async fn bring_in(&self, fetch: &Fetch, from: &Holder, download: &Arc<Download>) -> Result<Fetched, Fault> {
@@ -212,8 +235,13 @@ impl Snapshots {
         let flaw = match fetcher.fetch(Fetch::new(named, wanted.clone())).await.0 {
             Fetched::Download(download) => {
                 download.completed().await;
+                if download.was_refused_by_store() {
+                    return Ok(());
+                }
                 Flaw::Unfinished
             }
+            // Upstream has the file, and clients will get it unstored.
+            Fetched::Unshared(_, StatusCode::OK) if self.store.is_degraded() => return Ok(()),
             Fetched::Small(_) | Fetched::Unshared(..) => Flaw::Lacking,
             _ => Flaw::Unfinished,
         };

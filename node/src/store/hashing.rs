@@ -21,13 +21,13 @@ const GROUP_LEN: usize = GROUP as usize;
 #[derive(Default)]
 pub(super) struct Hashing {
     pub(super) values: Vec<ChainingValue>,
-    pub(super) digest: Option<Hasher>,
+    pub(super) digest: Option<DigestHasher>,
     buffer: Vec<u8>,
 }
 
 impl Hashing {
     pub(super) fn of(digest: Option<&Digest>) -> Self {
-        Self { digest: digest.map(|digest| Hasher::new(digest.algorithm())), ..Self::default() }
+        Self { digest: digest.map(|digest| DigestHasher::new(digest.algorithm())), ..Self::default() }
     }
 
     /// Until where it is hashed, in whole groups.
@@ -73,13 +73,13 @@ impl Hashing {
 }
 
 /// A digest that is being worked out.
-pub(super) enum Hasher {
+pub(crate) enum DigestHasher {
     OfBytes(Box<dyn DynDigest + Send>),
     OfUnpacked(Box<Unpacked>),
 }
 
-impl Hasher {
-    pub(super) fn new(algorithm: Algorithm) -> Self {
+impl DigestHasher {
+    pub(crate) fn new(algorithm: Algorithm) -> Self {
         match algorithm {
             Algorithm::Md5 => Self::OfBytes(Box::new(md5::Md5::default())),
             Algorithm::Sha1 => Self::OfBytes(Box::new(sha1::Sha1::default())),
@@ -91,7 +91,7 @@ impl Hasher {
         }
     }
 
-    pub(super) fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         match self {
             Self::OfBytes(digest) => digest.update(bytes),
             Self::OfUnpacked(unpacked) => unpacked.update(bytes),
@@ -99,7 +99,7 @@ impl Hasher {
     }
 
     /// Of no length where the bytes are none that have such a digest.
-    pub(super) fn finish(self) -> Box<[u8]> {
+    pub(crate) fn finish(self) -> Box<[u8]> {
         match self {
             Self::OfBytes(digest) => digest.finalize(),
             Self::OfUnpacked(unpacked) => unpacked.finish().map_or_else(Box::default, |digest| digest.into()),

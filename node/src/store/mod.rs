@@ -68,6 +68,7 @@ pub use changes::Watcher;
 pub use eviction::Copies;
 pub use groups::GroupList;
 pub use growing::{Growing, WRITE_MAX};
+pub(crate) use hashing::DigestHasher;
 pub use hot::Hot;
 pub use index::Share;
 pub use object::{Entry, Head, ObjectId, Plan};

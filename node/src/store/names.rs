@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use http::header::ETAG;
 
 use super::blob::Blob;
-use super::hashing::Hasher;
+use super::hashing::DigestHasher;
 use super::index::Change;
 use super::{Entry, Hot, Plan, Store, blocking};
 use crate::content::{Algorithm, Digest, KeyHash, Url};
@@ -147,7 +147,7 @@ impl Entry {
 }
 
 fn digest_of(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
-    let mut hasher = Hasher::new(algorithm);
+    let mut hasher = DigestHasher::new(algorithm);
     let mut at = 0;
     while at < blob.len() {
         let piece = blob.check(at..(at + PIECE).min(blob.len()))?;

@@ -374,6 +374,11 @@ impl Store {
         self.0.evicting.lock()
     }
 
+    /// Returns whether a disk problem currently keeps the store from taking new content.
+    pub fn is_degraded(&self) -> bool {
+        self.degraded().is_some()
+    }
+
     pub(super) fn degraded(&self) -> MutexGuard<'_, Option<String>> {
         self.0.degraded.lock()
     }

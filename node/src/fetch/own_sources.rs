@@ -1,0 +1,90 @@
+//! Decides when a request stops relying on another request's source.
+//!
+//! Requests for one digest share one fetch across the site, although they may name unrelated servers. A request must
+//! not fail or hang because of a server that it never named, so it tries its own sources when the shared fetch fails or
+//! stays silent.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+
+use super::answer::Survey;
+use super::{Fetch, Fetched, Fetcher};
+use crate::content::{KeyHash, Url};
+use crate::family::classify;
+use crate::os::tasks;
+
+/// How long an unrelated server may stay silent. A download first gets the chance to try its other mirrors.
+pub(super) const UNRELATED_SOURCE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How long a peer may stay silent while it is probably waiting for the same repository. The peer may merely be queueing
+/// for a slow uplink, so this is generous, but it leaves half of a client's 30 seconds for a second request.
+const SAME_SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns how long to wait for a silent peer that is fetching the content of `url`. A URL that contains its digest,
+/// such as that of a layer, often has the same content as a URL on an unrelated server.
+pub(super) fn own_sources_after(url: &Url) -> Duration {
+    if classify(url).digest.is_some() { UNRELATED_SOURCE_TIMEOUT } else { SAME_SOURCE_TIMEOUT }
+}
+
+impl Fetcher {
+    /// Returns whether `joiner` names a source that the fetch `joined` will not try.
+    pub(super) fn has_other_source(&self, joiner: &Fetch, joined: &Fetch) -> bool {
+        let is_tried = |source| self.options.all_sources(&joined.url, joined.sources.clone()).contains(source);
+        joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
+    }
+
+    /// Waits for the outcome of a fetch from other sources. If that fails or stays silent, `fetch` tries its own.
+    /// Also returns whether the outcome is that of another request.
+    pub(super) fn joined_or_own<'a>(
+        &'a self,
+        fetch: &'a Fetch,
+        joined: impl Future<Output = Fetched> + Send + 'a,
+    ) -> BoxFuture<'a, (Fetched, bool)> {
+        async move {
+            let mut joined = std::pin::pin!(joined.fuse());
+            if let Ok(fetched) = tokio::time::timeout(UNRELATED_SOURCE_TIMEOUT, &mut joined).await
+                && fetched.has_content()
+            {
+                return (fetched, true);
+            }
+            tokio::select! {
+                own = self.fetch_from_own_sources(fetch) => own,
+                Some(fetched) = joined.map(|fetched| fetched.has_content().then_some(fetched)) => (fetched, true),
+            }
+        }
+        .boxed()
+    }
+
+    /// Fetches from upstream without a download lease. Requests for the same URL still share this fetch.
+    async fn fetch_from_own_sources(&self, fetch: &Fetch) -> (Fetched, bool) {
+        let slot = KeyHash::of(&[b"own sources ", &fetch.key.0[..], fetch.url.as_str().as_bytes()].concat());
+        let (waiter, leader) = self.enter_as(slot, fetch);
+        let (fetcher, mut own, has_joined) = (self.clone(), fetch.clone(), leader.is_none());
+        let work = leader.map(|leader| {
+            async move {
+                own.sources = fetcher.options.all_sources(&own.url, std::mem::take(&mut own.sources));
+                leader.finish(fetcher.fetch_from_mirrors(&own, &mut Survey::default()).await);
+            }
+            .boxed()
+        });
+        (tasks::alongside("fetch", work, waiter.unbounded()).await, has_joined)
+    }
+
+    /// Requests the content from upstream once a followed peer has been silent for too long. The future resolves only
+    /// if that request delivers the content, so that the caller otherwise keeps waiting for the peer.
+    pub(super) fn overtake_silent_peer<'a>(&'a self, fetch: Fetch) -> BoxFuture<'a, Fetched> {
+        async move {
+            tokio::time::sleep(own_sources_after(&fetch.url)).await;
+            if fetch.cached.is_none() && !self.downloads.has(&fetch.key) {
+                let fetched = self.fetch_from_mirrors(&fetch, &mut Survey::default()).await;
+                if matches!(fetched, Fetched::Download(_) | Fetched::Unshared(..)) && fetched.has_content() {
+                    return fetched;
+                }
+            }
+            std::future::pending().await
+        }
+        .boxed()
+    }
+}

@@ -1,0 +1,153 @@
+//! The table of fetches that have no outcome yet, through which concurrent requests share one fetch.
+//!
+//! Every request gets a [`Waiter`]. The first also gets the [`Leader`], and must do the work and report the outcome.
+//! The work belongs to the node, so callers run it with [`crate::os::tasks::alongside`], which continues it when the
+//! client disconnects.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::{Caching, Fetch, Fetched, Fetcher};
+use crate::content::KeyHash;
+use crate::fault::{Cause, Fault};
+
+/// How long a client waits for upstream if an older version is stored. The fetch continues for the next client.
+pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
+
+/// A fetch in the table.
+pub(super) struct PendingFetch {
+    pub(super) fetch: Arc<Fetch>,
+    outcome: watch::Receiver<Option<Fetched>>,
+}
+
+/// The duty to do the work of a fetch. Dropping it, as a panic does, removes the fetch from the table and fails its
+/// waiters.
+pub(crate) struct Leader {
+    fetcher: Fetcher,
+    slot: KeyHash,
+    fetch: Arc<Fetch>,
+    sender: watch::Sender<Option<Fetched>>,
+}
+
+/// One request's claim on the outcome of a fetch.
+pub(crate) struct Waiter {
+    fetcher: Fetcher,
+    fetch: Arc<Fetch>,
+    outcome: watch::Receiver<Option<Fetched>>,
+    /// The fetch that this request has joined, or `None` if the request leads.
+    pub(super) joined: Option<Arc<Fetch>>,
+}
+
+impl Fetcher {
+    /// Joins the pending fetch or the download of the same content. If there is none, registers `fetch` and also
+    /// returns its leader.
+    pub(crate) fn enter(&self, fetch: &Fetch) -> (Waiter, Option<Leader>) {
+        let mut table = self.downloads.0.pending.lock();
+        // A download enters its table before its fetch leaves this one, so no request misses both.
+        if !table.contains_key(&fetch.key)
+            && let Some(download) = self.downloads.join(&fetch.key)
+        {
+            let (fetch, outcome) = (Arc::new(fetch.clone()), watch::channel(Some(Fetched::Download(download))).1);
+            return (Waiter { fetcher: self.clone(), joined: Some(fetch.clone()), fetch, outcome }, None);
+        }
+        self.enter_locked(&mut table, fetch.key, fetch)
+    }
+
+    /// Like [`Self::enter`], but shares the fetch only with requests that use the same `slot`, and joins no download.
+    pub(crate) fn enter_as(&self, slot: KeyHash, fetch: &Fetch) -> (Waiter, Option<Leader>) {
+        self.enter_locked(&mut self.downloads.0.pending.lock(), slot, fetch)
+    }
+
+    fn enter_locked(
+        &self,
+        table: &mut BTreeMap<KeyHash, PendingFetch>,
+        slot: KeyHash,
+        fetch: &Fetch,
+    ) -> (Waiter, Option<Leader>) {
+        let (fetcher, fetch) = (self.clone(), Arc::new(fetch.clone()));
+        if let Some(other) = table.get(&slot) {
+            return (
+                Waiter { fetcher, fetch, outcome: other.outcome.clone(), joined: Some(other.fetch.clone()) },
+                None,
+            );
+        }
+        let (sender, outcome) = watch::channel(None);
+        table.insert(slot, PendingFetch { fetch: fetch.clone(), outcome: outcome.clone() });
+        let leader = Leader { fetcher: fetcher.clone(), slot, fetch: fetch.clone(), sender };
+        (Waiter { fetcher, fetch, outcome, joined: None }, Some(leader))
+    }
+}
+
+impl Leader {
+    /// Returns the leader if the work is still needed. Another fetch may have stored the content between the caller's
+    /// lookup and the registration of this one; the waiters then get [`Fetched::Completed`].
+    pub(crate) async fn if_needed(self) -> Option<Self> {
+        if self.is_complete().await {
+            self.finish(Fetched::Completed);
+            return None;
+        }
+        Some(self)
+    }
+
+    /// Removes the fetch from the table and gives its waiters the outcome.
+    pub(crate) fn finish(self, fetched: Fetched) {
+        let sender = self.sender.clone();
+        drop(self);
+        sender.send_replace(Some(fetched));
+    }
+
+    /// A download commits its object before it leaves the table of downloads, so one of the two lookups finds it.
+    async fn is_complete(&self) -> bool {
+        let (fetcher, fetch) = (&self.fetcher, &self.fetch);
+        match &fetch.caching {
+            Caching::Rfc9111(other) => {
+                let is_growing = fetcher.downloads.has(&fetch.key);
+                let stored = fetcher.store.lookup(fetch.key).await.unwrap_or_default();
+                is_growing || stored.is_some_and(|entry| Some(entry.confirmed_at()) > other.confirmed_at)
+            }
+            Caching::Repository { looked_at, damaged } => {
+                // Metadata that must be signed is looked up by the code that checks the signature.
+                let needs_signature = fetcher.options.keyring(&fetch.url).is_some();
+                if fetch.cached.is_some() || *looked_at == Some(fetcher.store.revealed()) || needs_signature {
+                    return false;
+                }
+                let found = fetcher.find(&fetch.url, &fetch.wanted).await;
+                found.is_some_and(|entry| Some(entry.object) != *damaged)
+            }
+        }
+    }
+}
+
+impl Drop for Leader {
+    fn drop(&mut self) {
+        self.fetcher.downloads.0.pending.lock().remove(&self.slot);
+    }
+}
+
+impl Waiter {
+    /// Returns the outcome for a request for repository content, and whether it came from another request's fetch. A
+    /// request that has an older version gets [`Fetched::Stale`] after five seconds.
+    pub(crate) async fn outcome(self) -> (Fetched, bool) {
+        let (fetcher, fetch, has_joined) = (self.fetcher.clone(), self.fetch.clone(), self.joined.is_some());
+        if fetch.cached.is_some() {
+            let fetched = tokio::time::timeout(STALE_AFTER, self.unbounded()).await.unwrap_or_else(|_| {
+                let waited_ms = u64::try_from(STALE_AFTER.as_millis()).unwrap_or(u64::MAX);
+                Fetched::Stale(Fault::new(Cause::NoAnswer { host: fetch.url.host().into(), waited_ms }))
+            });
+            return (fetched, has_joined);
+        }
+        if self.joined.as_ref().is_some_and(|joined| fetcher.has_other_source(&fetch, joined)) {
+            return fetcher.joined_or_own(&fetch, self.unbounded()).await;
+        }
+        (self.unbounded().await, has_joined)
+    }
+
+    /// Waits for the leader's outcome, however long that takes.
+    pub(crate) async fn unbounded(mut self) -> Fetched {
+        let fetched = self.outcome.wait_for(Option::is_some).await.ok().and_then(|fetched| fetched.clone());
+        fetched.unwrap_or_else(|| Fetched::Failed(Fault::internal("asking upstream failed")))
+    }
+}

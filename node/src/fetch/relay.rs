@@ -1,0 +1,315 @@
+//! Streams content to one reader without storing it. This is the only path for content that the node cannot keep, and
+//! for a reader whose shared download has failed or stalled at another client's source.
+//!
+//! A relay follows the same rules as a download. It prefers peers to upstream, resumes at another source after a
+//! failure, never joins two versions, and withholds the last bytes until the expected digest matches. A reader that
+//! skips the beginning of the content, or stops before its end, gets no digest check.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use imirror_protocol::NodeId;
+
+use super::own_sources::own_sources_after;
+use super::{Download, Source};
+use crate::content::{Digest, Url};
+use crate::family::classify;
+use crate::fault::{Cause, Fault};
+use crate::os::tasks;
+use crate::rules::{Version, resume};
+use crate::store::{DigestHasher, Growing, blocking};
+use crate::telemetry::Hierarchy;
+
+/// Minimum number of upstream requests that may deliver nothing, in a row, before the relay gives up.
+const ATTEMPTS_MIN: usize = 2;
+
+/// Bytes of a download's file that are read back at a time.
+const READ_BACK_PIECE: u64 = 1024 * 1024;
+
+/// A forward-only stream of the version that a [`Download`] describes.
+pub(super) struct Relay {
+    download: Arc<Download>,
+    /// The peers that have been tried, or `None` if the relay must not use peers.
+    tried_peers: Option<BTreeSet<NodeId>>,
+    upstreams: Vec<Url>,
+    /// Upstream requests since the last new byte.
+    attempts: usize,
+    connection: Option<Connection>,
+    /// Bytes that have been received but not yet read.
+    buffer: Bytes,
+    /// Offset of the first byte of `buffer`.
+    position: u64,
+    total: Option<u64>,
+    /// The digest of everything received so far, or `None` if no check is possible.
+    hasher: Option<DigestHasher>,
+    /// Whether the relay counts received bytes. The server counts those of a pass-through response.
+    counts_bytes: bool,
+}
+
+/// An open response from a peer or from upstream.
+struct Connection {
+    source: Source,
+    /// The requested URL, if the source is upstream.
+    url: Option<Url>,
+    /// Offset of the next byte. It is before the relay's position if the server has ignored `Range`.
+    offset: u64,
+}
+
+impl Relay {
+    /// Relays an upstream response whose body has not been read yet.
+    pub(super) fn of_response(download: Arc<Download>, source: Source) -> Self {
+        let upstreams = download.terms.sources.clone();
+        let connection = Connection { source, url: upstreams.first().cloned(), offset: 0 };
+        let hasher = download.plan().digest.as_ref().map(|digest| DigestHasher::new(digest.algorithm()));
+        Self { connection: Some(connection), hasher, counts_bytes: false, ..Self::new(download, upstreams, 0) }
+    }
+
+    /// Continues at `from` with the download's own sources, after the store has refused the content.
+    ///
+    /// # Errors
+    /// No source can deliver the rest. The error is `fault` if no source could even be tried.
+    pub(super) async fn around_store(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Self, Fault> {
+        Self::new(download.clone(), download.terms.sources.clone(), from).start(fault).await
+    }
+
+    /// Continues at `from` with a reader's own upstream URLs. Peers are skipped, because they may be following the same
+    /// failing source.
+    ///
+    /// # Errors
+    /// As for [`Self::around_store`].
+    pub(super) async fn from_own(
+        download: &Arc<Download>,
+        own: &[Url],
+        from: u64,
+        fault: Fault,
+    ) -> Result<Self, Fault> {
+        Self { tried_peers: None, ..Self::new(download.clone(), own.to_vec(), from) }.start(fault).await
+    }
+
+    fn new(download: Arc<Download>, upstreams: Vec<Url>, position: u64) -> Self {
+        Self {
+            total: download.growing.total(),
+            download,
+            tried_peers: Some(BTreeSet::new()),
+            upstreams,
+            attempts: 0,
+            connection: None,
+            buffer: Bytes::new(),
+            position,
+            hasher: None,
+            counts_bytes: true,
+        }
+    }
+
+    async fn start(mut self, fault: Fault) -> Result<Self, Fault> {
+        self.hasher = hash_prefix(self.download.growing.clone(), self.position).await;
+        self.connect(fault).await?;
+        Ok(self)
+    }
+
+    pub(super) fn skip_digest_check(&mut self) {
+        self.hasher = None;
+    }
+
+    /// Returns the lowest offset that can still be read.
+    pub(super) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Returns the next bytes of `range`, which must not start before [`Self::position`], or `None` at the end of the
+    /// content.
+    ///
+    /// # Errors
+    /// No source can deliver the rest of this version, or the content does not match its digest.
+    pub(super) async fn next(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+        loop {
+            self.take(range.start.saturating_sub(self.position));
+            if !self.buffer.is_empty() {
+                return Ok(Some(self.take(range.end - range.start)));
+            }
+            let Some(chunk) = self.receive().await? else { return self.verify().map(|()| None) };
+            let end = self.position + chunk.len() as u64;
+            if self.total.is_some_and(|total| end > total) {
+                return Err(Fault::malformed(self.host(), "more bytes than announced"));
+            }
+            self.hash(&chunk);
+            if self.total == Some(end) {
+                self.verify()?;
+            }
+            self.buffer = chunk;
+        }
+    }
+
+    /// Removes up to `most` bytes from the front of the buffer.
+    fn take(&mut self, most: u64) -> Bytes {
+        let taken = self.buffer.split_to(at_most(most, self.buffer.len()));
+        self.position += taken.len() as u64;
+        taken
+    }
+
+    /// Receives the bytes at the current position, and changes to another source whenever one fails.
+    async fn receive(&mut self) -> Result<Option<Bytes>, Fault> {
+        while self.total.is_none_or(|total| self.position < total) {
+            match self.receive_from_connection().await {
+                Ok(chunk) => {
+                    self.attempts = 0;
+                    return Ok(chunk);
+                }
+                Err(fault) => self.connect(fault).await?,
+            }
+        }
+        Ok(None)
+    }
+
+    async fn receive_from_connection(&mut self) -> Result<Option<Bytes>, Fault> {
+        let host = self.host().into();
+        let ended_early = Fault::new(Cause::Truncated { host, detail: "the rest of the file did not arrive".into() });
+        let Some(Connection { source, offset, .. }) = &mut self.connection else { return Err(ended_early) };
+        let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.telemetry);
+        loop {
+            let chunk = match source {
+                // A peer that is still downloading the content reports for a long time that it is waiting.
+                Source::Peer(_) => {
+                    let timeout = own_sources_after(&self.download.plan().url);
+                    tokio::time::timeout(timeout, source.chunk(telemetry)).await.map_err(|_| ended_early.clone())??
+                }
+                Source::Upstream(_) => source.chunk(telemetry).await?,
+            };
+            let Some(mut chunk) = chunk else {
+                return if self.total.is_none() && *offset >= self.position { Ok(None) } else { Err(ended_early) };
+            };
+            let repeated = at_most(self.position.saturating_sub(*offset), chunk.len());
+            *offset += chunk.len() as u64;
+            chunk.advance(repeated);
+            if !chunk.is_empty() {
+                return Ok(Some(chunk));
+            }
+        }
+    }
+
+    /// Opens the next source at the current position. `fault` is the reason why one is needed.
+    async fn connect(&mut self, mut fault: Fault) -> Result<(), Fault> {
+        self.connection = None;
+        let rest = self.position..self.total.unwrap_or(u64::MAX);
+        if let Some(tried) = &mut self.tried_peers
+            && let Some(peer) = self.download.open_at_untried_peer(rest, tried).await
+        {
+            let source = Source::Peer(Box::new(peer));
+            self.connection = Some(Connection { source, url: None, offset: self.position });
+            return Ok(());
+        }
+        let usable = usable_upstreams(self.download.version(), self.position, self.upstreams.len());
+        while usable > 0 && self.attempts < usable.max(ATTEMPTS_MIN) {
+            let index = self.attempts % usable;
+            self.attempts += 1;
+            match self.connect_upstream(index).await {
+                Ok(()) => return Ok(()),
+                Err(next) => fault = next,
+            }
+        }
+        Err(fault)
+    }
+
+    async fn connect_upstream(&mut self, index: usize) -> Result<(), Fault> {
+        let (url, version) = (&self.upstreams[index], self.download.version());
+        // Mirrors have entity tags of their own, and content with a digest may have started at any of them.
+        let is_same_source = index == 0 && version.digest.is_none();
+        let request = resume::question(version, self.position, None, is_same_source);
+        // If the digest will not be checked and is not part of the URL, the validators must identify the version.
+        let is_identified = self.hasher.is_some() || classify(url).digest.is_some();
+        let version = Version { digest: version.digest.filter(|_| is_identified), ..version };
+        let (response, part) = self.download.ask_upstream(url, version, &request, is_same_source).await?;
+        self.total = self.total.or(part.total);
+        let source = Source::Upstream(Box::new(response));
+        self.connection = Some(Connection { source, url: Some(url.clone()), offset: part.at });
+        Ok(())
+    }
+
+    fn hash(&mut self, chunk: &[u8]) {
+        match &mut self.hasher {
+            Some(hasher) if self.download.plan().is_exact() => hasher.update(chunk),
+            // The digest covers the decompressed content, which can be a thousand times larger.
+            Some(hasher) => tasks::in_place(|| hasher.update(chunk)),
+            None => {}
+        }
+    }
+
+    /// Compares the digest of the whole content with the expected one. A mismatch counts against an upstream source,
+    /// exactly as it does for a download.
+    fn verify(&mut self) -> Result<(), Fault> {
+        let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.plan().digest) else { return Ok(()) };
+        let got = hasher.finish();
+        if *got == *expected.bytes() {
+            return Ok(());
+        }
+        let got = Digest::new(expected.algorithm(), &got).map(|got| got.to_string()).unwrap_or_default().into();
+        let fault =
+            Fault::new(Cause::WrongDigest { host: self.host().into(), expected: expected.to_string().into(), got });
+        if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
+            self.download.fetcher.upstreams.distrust(&url, &fault);
+            if let Some(on_complete) = &self.download.terms.on_complete {
+                on_complete(Err(&fault));
+            }
+        }
+        Err(fault)
+    }
+
+    /// Returns the name of the current source, for error messages.
+    fn host(&self) -> String {
+        match &self.connection {
+            Some(connection) => connection.source.host(),
+            None => Hierarchy::address(&self.download.source()).into(),
+        }
+    }
+}
+
+/// Returns how many of `count` upstream URLs can continue `version` at `position`. A relay has no earlier bytes to
+/// compare, so without a digest only the first URL can continue, and only if a strong validator identifies the version.
+fn usable_upstreams(version: Version<'_>, position: u64, count: usize) -> usize {
+    if position == 0 || version.digest.is_some() {
+        count
+    } else {
+        count.min(usize::from(resume::strong_validator(version.fields).is_some()))
+    }
+}
+
+/// Hashes the first `length` bytes of a download. Returns `None` if it has no digest or the bytes cannot be read.
+async fn hash_prefix(growing: Arc<Growing>, length: u64) -> Option<DigestHasher> {
+    let mut hasher = DigestHasher::new(growing.plan().digest.as_ref()?.algorithm());
+    let hash = move || {
+        let mut offset = 0;
+        while offset < length {
+            let piece = growing.bytes(offset..length.min(offset + READ_BACK_PIECE))?;
+            hasher.update(&piece);
+            offset += piece.len() as u64;
+        }
+        Ok(hasher)
+    };
+    blocking("hash the start of a download", hash).await.ok()
+}
+
+fn at_most(wanted: u64, available: usize) -> usize {
+    usize::try_from(wanted).map_or(available, |wanted| wanted.min(available))
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderMap;
+    use http::header::ETAG;
+
+    use super::*;
+
+    #[test]
+    fn resuming_needs_a_digest_or_a_strong_validator() {
+        let digest = Digest::by_length(&"0".repeat(64)).unwrap();
+        let (bare, tagged) = (HeaderMap::new(), HeaderMap::from_iter([(ETAG, "\"a\"".parse().unwrap())]));
+        let usable =
+            |fields, digest, position| usable_upstreams(Version { fields, total: Some(9), digest }, position, 3);
+        assert_eq!(usable(&bare, None, 0), 3);
+        assert_eq!(usable(&bare, None, 1), 0);
+        assert_eq!(usable(&tagged, None, 1), 1);
+        assert_eq!(usable(&bare, Some(&digest), 1), 3);
+    }
+}

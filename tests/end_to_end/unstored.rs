@@ -1,0 +1,129 @@
+//! Content that a node does not store gets the same revalidation and digest checks as content that it stores.
+
+use imirror_tests::content;
+use imirror_tests::http::Answer;
+use imirror_tests::namespace::Namespace;
+use imirror_tests::node::{Node, free_port};
+use imirror_tests::origin::{Origin, Page, Trouble};
+
+use super::repositories::{LIST, RELEASE, pool, publish, update};
+use super::site::{alive, member, site_at};
+
+/// Starts a site of two nodes. The cache of the second is a small file system of its own.
+fn site_with_small_disk(origin: &Origin) -> (Node, Node) {
+    let addresses = [free_port(), free_port()];
+    let [mut peer, small] = [0, 1].map(|place| member(place, &addresses, &[origin.address()], ""));
+    let namespace = Namespace::new();
+    namespace.mount_memory(&small.dir().join("cache"), "size=32m");
+    let mut small = small.inside(namespace);
+    peer.run();
+    small.run();
+    [&peer, &small].into_iter().for_each(|node| node.wait_for(|| alive(node) == 2));
+    (peer, small)
+}
+
+fn fill_disk(node: &Node) {
+    node.namespace().shell("dd if=/dev/zero bs=4k of=\"$1\"/filler 2>/dev/null || :", &node.dir().join("cache"));
+}
+
+#[track_caller]
+fn assert_body(response: &Answer, body: &[u8]) {
+    let summary = (response.status, response.complete, response.body.len(), response.field("cache-status"));
+    assert!(response.status == 200 && response.complete && response.body == body, "{summary:?}");
+}
+
+fn with_flipped_bit(body: &[u8]) -> Vec<u8> {
+    let mut damaged = body.to_vec();
+    damaged[body.len() / 2] ^= 1;
+    damaged
+}
+
+#[test]
+fn third_node_revalidates_and_streams_a_file_that_two_peers_have() {
+    let origin = Origin::start();
+    let site = site_at(3, &[origin.address()]);
+    for size in [10_000, 1_000_000] {
+        let (path, body) = (format!("/pool/{size}/tool_amd64.deb"), content(1, size));
+        origin.put(&path, Page::new(body.clone()));
+        for node in &site {
+            assert_body(&node.get(&origin.url(&path)), &body);
+            assert_body(&node.get_with(&origin.url(&path), &["Cache-Control: no-cache"]), &body);
+        }
+        assert_eq!(origin.sent(&path), size, "upstream only confirms the peers' copy");
+    }
+}
+
+#[test]
+fn outdated_peer_copy_is_replaced_with_upstreams_version() {
+    let origin = Origin::start();
+    let site = site_at(2, &[origin.address()]);
+    let (path, new) = ("/pool/tool_amd64.deb", content(2, 300_000));
+    origin.put(path, Page::new(content(1, 300_000)));
+    assert_eq!(site[0].get(&origin.url(path)).status, 200);
+    origin.put(path, Page::new(new.clone()));
+    for _ in 0..2 {
+        assert_body(&site[1].get(&origin.url(path)), &new);
+    }
+    assert_eq!(origin.sent(path), 600_000, "the new version is stored");
+}
+
+#[test]
+fn package_damaged_in_transit_is_not_served_after_the_mirror_recovers() {
+    let (origin, body) = (Origin::start(), content(1, 300_000));
+    publish(&origin, 1, &[("hello", &body)]);
+    let node = Node::start(&[origin.address()], "");
+    update(&node, &origin);
+    let (url, intact) = (origin.url(&pool("hello")), origin.page(&pool("hello")));
+    origin.put(&pool("hello"), Page { body: with_flipped_bit(&body).into(), ..intact.clone() });
+    for _ in 0..3 {
+        node.get(&url);
+    }
+    origin.put(&pool("hello"), intact);
+    assert_body(&node.get(&url), &body);
+}
+
+#[test]
+fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
+    let (origin, old) = (Origin::start(), content(1, 100_000));
+    let node = Node::start(&[origin.address()], "");
+    let url = origin.url(&pool("hello"));
+    publish(&origin, 1, &[("hello", &old)]);
+    update(&node, &origin);
+    assert_body(&node.get(&url), &old);
+    publish(&origin, 2, &[("hello", &content(2, 100_000))]);
+    update(&node, &origin);
+    origin.put(&pool("hello"), Page::new(content(3, 100_000)));
+    assert!(!node.get(&url).complete);
+    origin.put(&pool("hello"), Page::new(Vec::new()).with(Trouble::Status(503)));
+    assert_eq!(node.get(&url).status, 503);
+}
+
+#[test]
+fn full_disk_serves_new_metadata_and_the_rebuilt_package_that_it_lists() {
+    let (origin, old, new) = (Origin::start(), content(1, 300_000), content(2, 300_000));
+    let (peer, full) = site_with_small_disk(&origin);
+    let url = origin.url(&pool("hello"));
+    publish(&origin, 1, &[("hello", &old)]);
+    [&peer, &full].into_iter().for_each(|node| update(node, &origin));
+    assert_body(&peer.get(&url), &old);
+    fill_disk(&full);
+    publish(&origin, 2, &[("hello", &new)]);
+    for path in [RELEASE, LIST] {
+        assert_body(&full.get(&origin.url(path)), &origin.page(path).body);
+    }
+    assert_body(&full.get(&url), &new);
+}
+
+#[test]
+fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
+    let (origin, body) = (Origin::start(), content(1, 3_000_000));
+    let (_peer, full) = site_with_small_disk(&origin);
+    publish(&origin, 1, &[("cut", &body), ("damaged", &content(2, 3_000_000))]);
+    update(&full, &origin);
+    fill_disk(&full);
+    origin.put(&pool("cut"), Page::new(body.clone()).without_validators().with(Trouble::CutAt(1_000_000, 1)));
+    assert_body(&full.get(&origin.url(&pool("cut"))), &body);
+    origin.put(&pool("damaged"), Page::new(with_flipped_bit(&content(2, 3_000_000))));
+    let damaged = full.get(&origin.url(&pool("damaged")));
+    assert!(!damaged.complete && damaged.body.len() < 3_000_000, "{}", damaged.body.len());
+}
