@@ -1,4 +1,5 @@
-//! Which generation of a repository each client was handed last: what it asks for next it expects to be of that one.
+//! Records which generation of a repository each client last received, because the client expects the files that it
+//! requests next to belong to that generation.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,25 +13,27 @@ use crate::content::{KeyHash, Url};
 use crate::os::clock::Timestamp;
 use crate::repository::ContentId;
 
-/// Clients and repositories that are remembered; whoever is forgotten gets what is current.
+/// Maximum number of remembered pairs of client and repository. A client whose record is evicted gets the current
+/// generation.
 const HANDED_MAX: usize = 16 * 1024;
 
-/// The asker: a machine, and one of the connections that it has made. Not by its port: that is given to another connection some day.
+/// Identifies a client by its address and its connection. Connections are numbered, because source ports are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Caller {
     address: IpAddr,
-    /// `None` for whichever.
+    /// The connection number, or `None` for any connection from this address.
     connection: Option<u64>,
 }
 
 impl Caller {
-    /// A connection that has just been made.
+    /// Creates the identity of a newly accepted connection.
     pub fn connected(address: IpAddr) -> Self {
         static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
         Self { address, connection: Some(CONNECTIONS.fetch_add(1, Ordering::Relaxed)) }
     }
 
-    /// Returns the asker of a request with these fields. Another proxy asks for many clients on each of its connections, and for one on several.
+    /// Returns the identity for a request with these headers. The connection is ignored if the request came through
+    /// another proxy, because a proxy shares its connections among clients.
     pub fn by(self, fields: &HeaderMap) -> Self {
         if fields.contains_key(VIA) { self.anywhere() } else { self }
     }
@@ -40,7 +43,8 @@ impl Caller {
     }
 }
 
-/// By connection, since package managers ask on one for what belongs together, and by address.
+/// The version of top-level metadata that each client last received. It is recorded by address and also by connection,
+/// because package managers request related files on one connection.
 pub(super) struct ClientRoots(Cache<(Caller, KeyHash), ContentId>);
 
 impl ClientRoots {
@@ -48,7 +52,8 @@ impl ClientRoots {
         Self(Cache::new(HANDED_MAX))
     }
 
-    /// A client has got this version of a root; `None`: one that is not known yet.
+    /// Records that `client` received this version of the top-level metadata. `None` means that the version is not
+    /// known yet.
     pub(super) fn note(&self, client: Caller, root: &Url, object: Option<ContentId>) {
         for client in [client, client.anywhere()] {
             match object {
@@ -58,27 +63,27 @@ impl ClientRoots {
         }
     }
 
-    /// The version that it has got on this very connection.
+    /// Returns the version of `root` that the client received on this connection.
     pub(super) fn of_connection(&self, client: Caller, root: &Url) -> Option<ContentId> {
         self.0.get(&(client, root.key_hash()))
     }
 
-    /// The version of a root that a client has got last.
+    /// Returns the version of `root` that the client last received on this connection, or else at its address.
     pub(super) fn get(&self, client: Caller, root: &Url) -> Option<ContentId> {
         let of = |client| self.0.get(&(client, root.key_hash()));
         of(client).or_else(|| of(client.anywhere()))
     }
 }
 
-/// A client that asks for packages without having got a root on that connection may have lists from elsewhere. The record says when upstream was last asked
-/// for the root on account of that.
+/// Rate-limits the revalidations of top-level metadata that package requests trigger. A client that requests packages
+/// without first fetching the metadata on that connection may have newer package indexes from elsewhere.
 pub(super) struct Followed {
     asked: Cache<(Caller, KeyHash), Timestamp>,
-    /// When no answer came in time.
+    /// When the revalidation of each metadata file last failed or timed out.
     silent: Cache<KeyHash, Timestamp>,
 }
 
-/// On one connection upstream is asked so often at most.
+/// Minimum interval between revalidations on behalf of one connection.
 const FOLLOW_EVERY: Duration = Duration::from_secs(60);
 
 impl Followed {
@@ -86,7 +91,7 @@ impl Followed {
         Self { asked: Cache::new(HANDED_MAX), silent: Cache::new(HANDED_MAX) }
     }
 
-    /// Is it time to ask? Then it is noted that somebody does.
+    /// Returns whether a revalidation is due for this connection, and if so records that one has started.
     pub(super) fn begin(&self, client: Caller, root: &Url, now: Timestamp) -> bool {
         let key = (client, root.key_hash());
         let is_due = self.asked.get(&key).is_none_or(|last| now.since(last) >= FOLLOW_EVERY);
@@ -96,7 +101,7 @@ impl Followed {
         is_due
     }
 
-    /// Notes the end of a question to upstream.
+    /// Records whether upstream responded to a revalidation in time.
     pub(super) fn end(&self, root: &Url, is_answered: bool, now: Timestamp) {
         match is_answered {
             true => drop(self.silent.remove(&root.key_hash())),
@@ -104,7 +109,8 @@ impl Followed {
         }
     }
 
-    /// Has somebody just waited for upstream in vain? Others need not: debootstrap makes a connection for each package.
+    /// Returns whether a recent revalidation got no response. Later requests then skip the wait, which matters because
+    /// debootstrap opens a connection for each package.
     pub(super) fn is_silent(&self, root: &Url, now: Timestamp) -> bool {
         self.silent.get(&root.key_hash()).is_some_and(|last| now.since(last) < FOLLOW_EVERY)
     }

@@ -1,7 +1,9 @@
-//! Which metadata each client has, what that promises of other files, and when the next version is handed out. [`Fetcher`] brings what it names.
+//! Tracks which metadata each client has and which checksums it lists, and decides when to serve the next version.
+//! [`Fetcher`] does the downloading.
 //!
-//! A client that has a root of a repository (`InRelease`, `repomd.xml`) asks next for what this very version names: one snapshot of the
-//! repository. Knows clients by their connections, not their requests.
+//! A client that has fetched top-level metadata (`InRelease`, `repomd.xml`) goes on to request the files that this
+//! exact version lists. Together they form one snapshot of the repository. This module identifies clients by connection
+//! and does not handle their HTTP requests.
 
 mod client_roots;
 mod promises;
@@ -32,16 +34,16 @@ use signatures::content;
 pub use client_roots::Caller;
 pub(crate) use promises::{Handing, Reconsidered};
 
-/// Roots that are known to be signed by whom they must be.
+/// Maximum number of top-level metadata files whose successful signature check is remembered.
 const TRUSTED_MAX: usize = 4096;
 
-/// How long a metalink waits for the version that it is to name.
+/// How long a metalink request waits for upstream to revalidate the file that the metalink describes.
 const VERSION_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Programs that verify signatures at the same time.
+/// Maximum number of concurrent signature verification processes.
 const CHECKING_MAX: usize = 2;
 
-/// See the module head. Cheap to clone.
+/// Gives each client a consistent view of a repository. Cheap to clone.
 #[derive(Clone)]
 pub struct Snapshots {
     pub fetcher: Fetcher,
@@ -51,9 +53,9 @@ pub struct Snapshots {
 struct State {
     client_roots: ClientRoots,
     followed: Followed,
-    /// Roots whose signatures have been verified since the start.
+    /// Content IDs of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
-    /// Verifications at the same time.
+    /// Limits concurrent signature verifications.
     checking: Semaphore,
 }
 
@@ -76,7 +78,8 @@ impl Snapshots {
         Self { fetcher, state }
     }
 
-    /// Brings here what may be a root: of that only what may be handed out. Says whether it has joined others who want the same.
+    /// Fetches a file. New top-level metadata is served only after the files that clients need from it are cached. Also
+    /// returns whether the request joined another request's fetch.
     pub(crate) async fn fetch(&self, fetch: Fetch) -> (Fetched, bool) {
         let (waiter, leader) = self.fetcher.enter(&fetch);
         let snapshots = self.clone();
@@ -91,7 +94,7 @@ impl Snapshots {
         tasks::alongside("fetch", work, waiter.outcome()).await
     }
 
-    /// The same, whether or not others do so, too.
+    /// Fetches a file without joining a concurrent fetch of the same key.
     async fn fetch_now(&self, fetch: Fetch) -> Fetched {
         let repo = self.options.repos.of_root(&fetch.url);
         match repo.and_then(|repo| repo.permitted()) {
@@ -100,7 +103,8 @@ impl Snapshots {
         }
     }
 
-    /// Asks upstream for a root as for a client with this demand. Says whether there was an answer.
+    /// Revalidates top-level metadata if `demand` and its age require that. Returns `false` if upstream did not give a
+    /// usable response.
     pub(crate) async fn revalidate(&self, root: &Url, demand: Demand) -> bool {
         let wanted = classify(root).wanted();
         let cached = self.find(root, &wanted).await;
@@ -108,7 +112,7 @@ impl Snapshots {
             return true;
         }
         let fetch = Fetch::new(self.options.repos.resolve(root), wanted);
-        // Some repositories have the same date each time.
+        // Some repositories send the same `Last-Modified` date for every version.
         let fetch = Fetch { cached, insist: demand.revalidate, trusts_dates: false, ..fetch };
         let fetched = self.fetch(fetch).await.0;
         if let Fetched::Download(download) = &fetched {
@@ -117,8 +121,8 @@ impl Snapshots {
         !matches!(fetched, Fetched::Failed(_) | Fetched::Stale(_))
     }
 
-    /// The version of a root, or of a package by what its list says, that clients get now: for the node's own metalinks. `None` if that is not
-    /// known soon.
+    /// Returns the digest and size of the package or top-level metadata that clients currently get at `url`, for the
+    /// node's own metalinks. Returns `None` if the version cannot be determined quickly.
     pub async fn version(&self, url: &Url) -> Option<metalink::Version> {
         let wanted = self.wanted(url, &classify(url), None).await;
         if let Some(digest) = wanted.digest() {
@@ -130,17 +134,17 @@ impl Snapshots {
         Some(metalink::Version::of(&digest, Some(stored.size)))
     }
 
-    /// Looks whether there is a newer version of a root, unless the site has looked within `age`, and brings what it names as far as that is
-    /// used.
+    /// Checks for newer top-level metadata, unless the site has done so within `age`, and prefetches the new versions
+    /// of the files that clients use.
     ///
     /// # Errors
-    /// Upstream does not answer, or not with a root; what there is stays in use.
+    /// Fails if upstream is unreachable or does not send valid metadata. The cached version then stays in use.
     pub async fn refresh(&self, root: &Url, age: Duration, pace: &Arc<Pace>) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
         let (key, wanted) = fetcher.options.meant(root, None);
         let cached = fetcher.find(&key, &wanted).await;
         let fetch = Fetch::ahead(self.options.repos.resolve(root), wanted, age, pace);
-        // Not with the clients' fetches: one of them wants to know how it is now.
+        // Keep this fetch separate from those of clients, which may require a fresher result than `age` allows.
         match self.fetch_now(Fetch { cached, ..fetch }).await {
             Fetched::Failed(fault) | Fetched::Stale(fault) => return Err(fault),
             Fetched::Download(download) => {
@@ -153,14 +157,14 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Brings a list that a root names, and reads it.
+    /// Downloads and parses a package index that the top-level metadata lists.
     ///
     /// # Errors
-    /// As of [`Fetcher::bring`].
+    /// Fails under the same conditions as [`Fetcher::bring`].
     pub async fn refresh_list(&self, list: &Listed, pace: &Arc<Pace>) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
         let (key, wanted) = fetcher.options.meant(&list.url, Some(&list.promise));
-        // That another node has it is of no use: this one is to read it.
+        // A copy on a peer is not enough, because this node has to parse the index.
         if fetcher.find(&key, &wanted).await.is_none() {
             fetcher.bring(&list.url, Some(&list.promise), pace).await?;
         }

@@ -1,5 +1,5 @@
-//! Promises of repositories to each client, by the metadata that it has: the digest that a file has to have, and the way out
-//! that where upstream has something else.
+//! Determines the checksum that a client expects for a file, based on the metadata that the client has, and decides
+//! what to serve when upstream's content does not match.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use crate::repository::{Promise, root};
 use crate::rules::packages::Demand;
 use crate::store::Entry;
 
-/// The content that a client is handed under a root's name.
+/// The top-level metadata that is being served to a client.
 pub(crate) enum Handing<'a> {
     Stored(&'a Entry),
     Growing(&'a Arc<Download>),
-    /// Nobody here knows it.
+    /// The response is passed through, so the node does not know its content.
     Passed,
 }
 
@@ -33,25 +33,29 @@ pub(crate) enum Reconsidered {
     Disputed(Wanted),
 }
 
-/// How long the first byte waits for a list of digests; it is short. After that what is known has to do.
+/// How long a request for an installer file waits for the checksum list, which is small. After that, the checksums that
+/// are already known apply.
 const LIST_PATIENCE: Duration = Duration::from_secs(3);
 
-/// How long a request for a package waits for the root; the fetch goes on.
+/// How long a package request waits for the revalidation of top-level metadata. The revalidation continues after the
+/// timeout.
 const FOLLOW_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Snapshots {
-    /// Tells what a client wants under a URL, of which the name says `named`: the content that its metadata names, if that is known, else whatever is
-    /// current, or what never changes.
+    /// Returns the content that a client expects at `url`, whose classification is `named`. This is the content listed
+    /// in the client's metadata if that is known. Otherwise it is the current version, or any version if the file is
+    /// immutable.
     pub(crate) async fn wanted(&self, url: &Url, named: &Classified, client: Option<Caller>) -> Wanted {
         let wanted = named.wanted();
-        // A machine that is being installed need not have read the list that it was handed once.
+        // A machine that is being installed may not have read the checksum list that was once served to its address.
         let client = client.filter(|_| !named.is_installer);
         let (generations, is_package) = (&self.options.generations, wanted.class == Class::Package);
         let of_client = |root: &Url| self.state.client_roots.get(client?, root);
         let of_connection = |root: &Url| self.state.client_roots.of_connection(client?, root);
-        // A checksum at the beginning of a name in `repodata` need not be the file's; its `repomd.xml` says that.
+        // The checksum that prefixes a file name in `repodata` may be wrong. Only `repomd.xml` is authoritative.
         if wanted.class.is_ours() && (named.digest.is_none() || named.may_be_misnamed()) {
-            // Others at its address may have other lists: of a package these count only where the repository has nothing newer under its name.
+            // Other clients at the same address may have different indexes. For a package, metadata recorded only by
+            // address therefore applies only if the current generation does not list the package.
             let mut promise = if is_package { generations.promise(url, of_connection).await } else { None };
             if promise.is_none() && (!is_package || generations.root_of(url).is_none()) {
                 promise = generations.promise(url, of_client).await;
@@ -68,10 +72,10 @@ impl Snapshots {
         if is_open { Wanted { which: Which::Current, ..wanted } } else { wanted }
     }
 
-    /// Does the client's own metadata name something else at this path than what is stored, of a mirror that nobody knows? Then neither age nor
-    /// length says that it is current.
+    /// Returns whether the client's metadata lists a different digest for this path than that of the cached file. This
+    /// detects a stale package from an unknown mirror even when its age and length look right.
     async fn is_outdated(&self, url: &Url, client: Option<Caller>) -> bool {
-        // To ask the store costs less than to look through all repositories, and most such packages are not here.
+        // A cache lookup is cheaper than searching all repositories, and most of these packages are not cached.
         let Some(entry) = self.store.lookup(url.key_hash()).await.unwrap_or_default() else { return false };
         let promises = client.map(|client| self.promised_by_path(url, client)).unwrap_or_default();
         let Some(first) = promises.first() else { return false };
@@ -79,14 +83,15 @@ impl Snapshots {
         known.is_ok_and(|known| promises.iter().any(|promise| known.digest.as_ref() != Some(&promise.digest)))
     }
 
-    /// Returns the promises of the client's metadata about the package at this path, wherever its repositories lie.
+    /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
+    /// host.
     pub(crate) fn promised_by_path(&self, url: &Url, client: Caller) -> Vec<Promise> {
         let generations = &self.options.generations;
         generations.by_path(url, |root| self.state.client_roots.get(client, root))
     }
 
-    /// Do lists that are in force disagree about a package, and is what the client's own names nowhere in the site? Then nobody but upstream can
-    /// say what it is.
+    /// Returns whether current package indexes disagree about a package and no node has the version that the client
+    /// expects. Only upstream can then decide which content is right.
     async fn is_disputed(&self, url: &Url, promise: &Promise) -> bool {
         let generations = &self.options.generations;
         generations.current(url).is_none()
@@ -94,7 +99,7 @@ impl Snapshots {
             && !self.fetcher.is_in_site(url, Some(promise)).await
     }
 
-    /// Has upstream something else than the repository's metadata, not the name itself, says of a package that is not here?
+    /// Returns whether upstream's content for an uncached package did not match the expected checksum.
     pub(crate) async fn is_contradicted(&self, url: &Url, wanted: &Wanted) -> bool {
         wanted.class == Class::Package
             && wanted.digest().is_some()
@@ -102,10 +107,11 @@ impl Snapshots {
             && self.find(url, wanted).await.is_none()
     }
 
-    /// Looks the digest up again after upstream has contradicted the `promised` one. `named` is the digest in the name alone.
+    /// Looks up the checksum again after upstream's content did not match `promised`. `named` is the classification of
+    /// the URL alone.
     ///
-    /// If the newest known one is contradicted, too, upstream is asked for a newer root. If nobody has the file that it names, or nobody is
-    /// left to ask, the content is disputed.
+    /// If the newest known checksum is contradicted too, the top-level metadata is revalidated. The content is disputed
+    /// if the checksum stays the same and every source has been tried or is distrusted.
     pub(crate) async fn reconsider(
         &self,
         url: &Url,
@@ -124,18 +130,19 @@ impl Snapshots {
             if newest.digest() == current.digest() {
                 let key = current.key(url);
                 let sources = self.options.all_sources(url, sources.to_vec());
-                // All sources have sent something else of late than what was promised of them.
+                // A source is distrusted if it has recently sent content that did not match its checksum.
                 let are_distrusted = || sources.iter().all(|source| self.upstreams.is_distrusted(source));
                 let are_all_asked = self.contradicted.get(&key).unwrap_or_default();
                 if are_all_asked || are_distrusted() {
                     return Reconsidered::Disputed(newest);
                 }
-                // The repository stands by it: upstream is given another chance.
+                // The metadata still lists this checksum, so try upstream again.
                 self.contradicted.remove(&key);
             }
             current = newest;
         }
-        // Of the generation that it was handed here the client cannot have this; it may have got a newer one elsewhere.
+        // The generation recorded for the client lists different content. Drop the record, because the client may have
+        // fetched a newer generation elsewhere.
         if current.digest() != promised.digest()
             && let Some((client, root)) = client.zip(generations.root_of(url))
         {
@@ -154,8 +161,9 @@ impl Snapshots {
         self.options.generations.promise(url, of_client).await.map(|promise| promise.digest)
     }
 
-    /// Sees to it that the metadata is current which says what a client wants. A client that asks for a package on a connection on which it has got
-    /// no root may have newer lists from elsewhere, so upstream is asked for the root: once a connection, and by few.
+    /// Refreshes the metadata that lists the requested file. A client that requests a package without having fetched
+    /// top-level metadata on that connection may have newer indexes from elsewhere. Such revalidations are rate-limited
+    /// per connection.
     pub(crate) async fn follow_root(&self, url: &Url, classified: &Classified, client: Option<Caller>) {
         if classified.is_installer {
             return self.update_digest(url, classified).await;
@@ -184,8 +192,9 @@ impl Snapshots {
         }
     }
 
-    /// Asks upstream for the list that names an installer's file. Firmware and boot loaders ask for kernels and images without having read it, so the
-    /// node reads it. Where none is known the tree's own is tried once, before the file is here.
+    /// Revalidates the checksum list for an installer file. The node has to fetch the list itself, because firmware and
+    /// boot loaders request kernels and images without it. If no list is known and the file is not cached yet, the
+    /// default list of the installer tree is tried.
     async fn update_digest(&self, url: &Url, classified: &Classified) {
         let (fetcher, generations) = (&self.fetcher, &self.options.generations);
         let mut list = generations.root_of(url);
@@ -193,15 +202,15 @@ impl Snapshots {
             list = digest_list(url);
         }
         let Some(list) = list else { return };
-        // The fetch goes on, and the next who asks has its answer.
+        // After a timeout the fetch continues, so that the next request can use its result.
         let answered = timeout(LIST_PATIENCE, self.revalidate(&list, Demand::default())).await.is_ok();
-        // A list that upstream has no more promises nothing.
+        // If upstream has removed the list, its checksums no longer apply.
         if answered && generations.knows(&list) && fetcher.find(&list, &classify(&list).wanted()).await.is_none() {
             generations.forget(&list);
         }
     }
 
-    /// The configured repository whose root a client has got, the one that has been asked for last.
+    /// Returns the name of the most recently requested configured repository whose top-level metadata this client has.
     pub(crate) fn repository_of(&self, client: Caller) -> Option<String> {
         let outlooks = self.options.generations.outlooks().into_iter();
         let used = outlooks.filter(|outlook| self.state.client_roots.get(client, &outlook.url).is_some());
@@ -209,7 +218,8 @@ impl Snapshots {
         named.max().map(|(_, name)| name)
     }
 
-    /// A client that gets a root of a repository, or hears that the one that it has is current, will ask for what that one names.
+    /// Records that a client received or revalidated top-level metadata, because it will next request the files listed
+    /// there.
     pub(crate) fn note_handed_out(&self, client: Option<Caller>, url: &Url, root: Handing<'_>) {
         let Some(client) = client.filter(|_| root::place(url).is_some()) else { return };
         self.options.generations.note_asked(url, self.clock.now());
@@ -217,7 +227,7 @@ impl Snapshots {
         match root {
             Handing::Stored(entry) => {
                 note(Some(entry.object.0));
-                // A lost record of a root is made anew, as a disk may lose anything.
+                // Rebuild the parsed record of the metadata if it has been lost from disk.
                 let Some(reading) = self.options.generations.relearn(url, entry.object.0) else { return };
                 let (snapshots, key) = (self.clone(), entry.key);
                 tasks::spawn("relearn", async move {
@@ -228,7 +238,7 @@ impl Snapshots {
             }
             Handing::Growing(download) => {
                 note(None);
-                // Which one it is will be known before the client has all of it.
+                // The content ID will be known before the client has received the last byte.
                 let (snapshots, download, root) = (self.clone(), download.clone(), url.clone());
                 tasks::spawn("handed", async move {
                     if let Some(entry) = download.stored().await {

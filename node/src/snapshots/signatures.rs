@@ -1,6 +1,8 @@
-//! Signatures of roots: each generation has its own, and where a keyring is configured nothing is served that is not signed by it.
+//! Handles the signatures of top-level metadata. If a repository has a keyring, only metadata signed by one of its keys
+//! is served.
 //!
-//! A signature is kept under the name of the very root that it belongs to. A client gets that of the root that it has.
+//! A detached signature is cached under a key derived from the content that it signs, so each client gets the signature
+//! that matches its own version of the metadata.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -23,10 +25,11 @@ use crate::telemetry::Outcome;
 use crate::upstream::Request;
 
 impl Snapshots {
-    /// A new root and its signature, from the same mirror, before anybody gets either: is it signed as it must be?
+    /// Fetches the signature of new top-level metadata from the same source and, if a keyring is configured, verifies
+    /// it before either file is served.
     ///
     /// # Errors
-    /// It is not, or nobody can tell.
+    /// Fails if the signature cannot be fetched, is invalid or cannot be verified.
     pub(super) async fn bring_signature(&self, fetch: &Fetch, from: &Holder, root: &Arc<Entry>) -> Result<(), Fault> {
         let (url, keyring) = (&fetch.url, self.options.keyring(&fetch.url));
         let mut signature = None;
@@ -35,7 +38,7 @@ impl Snapshots {
             if keyring.is_none() && used.is_none() {
                 return Ok(());
             }
-            // Signatures that clients have got so far belong to the root that they have got.
+            // Keep the previous signature for clients that still have the previous metadata.
             if let (Some(used), Some(old)) = (used, self.options.generations.current_root(url)) {
                 let key = signature_key(&old);
                 if self.store.lookup(key).await.unwrap_or_default().is_none() {
@@ -46,12 +49,12 @@ impl Snapshots {
                 Holder::Mirror(mirror) => {
                     let signature = self.fetch_signature(fetch, mirror, root).await?;
                     if signature.is_none() {
-                        // The stored signature is not of this root: clients get upstream's.
+                        // The cached signature belongs to older metadata. Remove it so that clients get upstream's.
                         let _ = self.store.remove(beside.key_hash()).await;
                     }
                     signature
                 }
-                // The one that the peer keeps of this root.
+                // Copy the signature that the peer has cached for this version.
                 Holder::Peer(peer) => {
                     let key = kept_under(root);
                     if self.fetcher.copy(key, *peer).await
@@ -63,7 +66,7 @@ impl Snapshots {
                 }
             };
         }
-        // A signed root comes from no peer.
+        // Metadata that needs verification is never taken from a peer.
         let (Some(keyring), Holder::Mirror(source)) = (keyring, from) else { return Ok(()) };
         let checked = self.check(keyring, root, signature).await;
         let checked = checked
@@ -74,7 +77,8 @@ impl Snapshots {
         })
     }
 
-    /// The signature that a mirror has now; nothing if it has none, or if half of one would look the same and no key tells.
+    /// Fetches and caches a mirror's current detached signature. Returns `None` if there is none, or if truncation
+    /// could go unnoticed because the body has no framing and no keyring is configured.
     async fn fetch_signature(&self, fetch: &Fetch, source: &Url, root: &Arc<Entry>) -> Result<Option<Vec<u8>>, Fault> {
         let both = (Signature::of(source), Signature::of(&fetch.url));
         let (Some(Signature::Beside(url)), Some(Signature::Beside(beside))) = both else { return Ok(None) };
@@ -93,7 +97,8 @@ impl Snapshots {
         Ok(Some(answer.body.to_vec()))
     }
 
-    /// Is what is stored of a root signed as it must be? What was stored before the keyring was configured may not be.
+    /// Returns whether cached top-level metadata has a valid signature, or needs none. The metadata may have been
+    /// cached before the keyring was configured.
     pub(crate) async fn is_trusted(&self, url: &Url, root: &Arc<Entry>) -> bool {
         let Some(keyring) = self.options.keyring(url) else { return true };
         let Some(kind) = Signature::of(url) else { return false };
@@ -113,7 +118,7 @@ impl Snapshots {
     async fn check(&self, keyring: &Path, root: &Arc<Entry>, signature: Option<Vec<u8>>) -> Result<(), String> {
         match Signature::of(&root.url) {
             Some(Signature::Beside(_)) if signature.is_none() => return Err("there is none".into()),
-            // Alpine's are of another kind. Without a keyring they are left to the clients.
+            // Alpine uses a different signature format, which only the clients can verify.
             None => return Err("signatures of this family cannot be checked here; remove `keyring`".into()),
             _ => {}
         }
@@ -125,8 +130,9 @@ impl Snapshots {
         Ok(())
     }
 
-    /// The signature of the version of `root` that a client has, if that is known. An earlier version's is as it was; the current one's may have
-    /// been published after it, or anew. `fetch` asks for it.
+    /// Returns the signature for the client's version of `root`, if it is known. The signature of the current version
+    /// is revalidated with `fetch`, because upstream may publish it late or replace it. That of an older version is
+    /// served from the cache.
     pub(crate) async fn signature(
         &self,
         root: &Url,
@@ -162,14 +168,15 @@ impl Snapshots {
                 }
                 _ => Some((kept, Outcome::RefreshUnmodified)),
             },
-            // It is not to be stored: each client gets its own.
+            // The response is uncacheable, so each client has to request its own.
             Fetched::Unshared(..) => None,
             Fetched::Stale(_) | Fetched::Failed(_) => Some((kept, Outcome::Stale)),
             _ => Some((kept, Outcome::RefreshUnmodified)),
         }
     }
 
-    /// Is a signature that upstream has now that of the root that is current here? It is if upstream still has that root.
+    /// Returns whether a newly fetched signature belongs to the metadata `object`. It does if upstream still serves
+    /// that metadata and the signature passes any configured keyring check.
     async fn belongs_to(&self, signature: &Arc<Entry>, root: &Url, object: &ContentId) -> bool {
         let Some(stored) = self.store.lookup(root.key_hash()).await.unwrap_or_default() else { return true };
         let fetch = Fetch::new(self.options.repos.resolve(root), classify(root).wanted());
@@ -193,7 +200,7 @@ impl Snapshots {
     }
 }
 
-/// All bytes of a root, or of a signature.
+/// Reads cached top-level metadata or a signature into memory.
 pub(super) async fn content(store: &Store, entry: &Arc<Entry>) -> Result<Vec<u8>, Fault> {
     let blob = store.open_blob(entry).await?;
     let read = move || root::bytes_of(blob.reader()).map_err(|error| Fault::disk("a root of a repository", &error));

@@ -1,6 +1,8 @@
-//! From one generation of a repository to the next. A newer root is handed out only when what clients have been using of the old one is there
-//! in the new version, too. Until then, and while a mirror has not all of it yet, the old generation stays whole. Where a repository has a metalink,
-//! only a version is taken that this permits.
+//! Switches a repository from one generation to the next.
+//!
+//! New top-level metadata is served only after the new versions of the files that clients use are cached. Until then,
+//! for example while a mirror is still synchronising, clients get the complete old generation. If the repository has a
+//! metalink, only versions that the metalink permits are accepted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,17 +22,18 @@ use crate::repository::metalink::Root;
 use crate::repository::{Listed, Promise, root};
 use crate::store::{Entry, Plan, Store};
 
-/// How long a client waits for the new generation; then it gets the old one, and the next who asks the new one.
+/// How long a client waits for the new generation before it gets the old one. The switch continues in the background.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// Files of a new generation that are brought at the same time.
+/// Maximum number of concurrent downloads for a new generation.
 const PARTS_AT_ONCE: usize = 16;
 
-/// Versions that are looked for: the current one, and those before it while mirrors still get that.
+/// Maximum number of metalink versions to try. Older versions are needed while the mirrors are still synchronising.
 const VERSIONS_MAX: usize = 3;
 
 impl Snapshots {
-    /// The newest permitted version that is here or at any mirror. What is stored stays where there is none.
+    /// Fetches the newest version that the metalink permits and that the cache or any mirror has. If there is none, the
+    /// cached version is kept.
     pub(super) async fn fetch_permitted(&self, fetch: Fetch, permitted: &Root) -> Fetched {
         let mut lacking = None;
         for (digest, size) in permitted.versions().take(VERSIONS_MAX) {
@@ -39,7 +42,7 @@ impl Snapshots {
                 if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
                     return Fetched::Confirmed;
                 }
-                // It is the permitted version, under this URL or another.
+                // The permitted version is already cached, possibly under another URL.
                 let url = &fetch.url;
                 let Some(linked) = self.store.link(&entry, url.key_hash(), url.clone()).await else {
                     return Fetched::Failed(Fault::internal("what is stored went away in the meantime; ask again"));
@@ -47,11 +50,11 @@ impl Snapshots {
                 self.fetcher.learn(url, &linked).await;
                 return Fetched::Replaced(linked);
             }
-            // By its content: what others of the site have under the URL may be another version.
+            // Fetch by digest, because peers may have a different version under the same URL.
             let key = wanted.key(&fetch.url);
             let fetched = match self.fetch_whole(Fetch { key, wanted, ..fetch.clone() }).await {
                 Fetched::Download(download) => {
-                    // It is short, and nobody gets a byte of it before it has been compared.
+                    // The file is small, so verify it completely before serving any of it.
                     if let Some(entry) = download.stored().await {
                         self.store.pair(&entry).await;
                         return Fetched::Download(download);
@@ -79,7 +82,8 @@ impl Snapshots {
         lacking.unwrap_or_else(|| Fetched::Failed(Fault::internal("the metalink permits no version")))
     }
 
-    /// Brings something here; of another version of a root than clients have, all of its generation that they use.
+    /// Fetches a file. If the file is a new version of top-level metadata, also fetches the files of its generation
+    /// that clients use.
     pub(super) async fn fetch_whole(&self, mut fetch: Fetch) -> Fetched {
         let fetched = self.fetcher.fetch_now(&mut fetch).await;
         let Fetched::NextRoot(next) = &fetched else { return fetched };
@@ -87,10 +91,11 @@ impl Snapshots {
         self.switch(&fetch, *next).await
     }
 
-    /// Brings in the generation of which `next` is the root.
+    /// Downloads the top-level metadata `next` and switches to its generation.
     async fn switch(&self, fetch: &Fetch, next: NextRoot) -> Fetched {
         let NextRoot { mut download, from, mut permission } = next;
-        // Under the root's own name the old one stays meanwhile. It is read when its generation is there.
+        // Use a temporary key so that the old version stays available. The new version is parsed once its generation is
+        // cached.
         let key = KeyHash::of(format!("next {}", fetch.url).as_bytes());
         download.plan = Plan { key, digest: fetch.wanted.digest().cloned(), ..download.plan };
         (download.terms.hold_back, download.terms.on_complete, download.terms.pace) = (false, None, None);
@@ -154,9 +159,9 @@ impl Snapshots {
         let place = root::place(url).ok_or_else(|| Fault::internal("not a root"))?;
         let blob = self.store.open_blob(entry).await?;
         let read = tasks::blocking("read a root", move || root::read(place.kind, &root::bytes_of(blob.reader())?));
-        // An unreadable root is handed on as it came.
+        // Metadata that cannot be parsed is served without these checks.
         if let (Ok(Ok(listing)), Some(cached)) = (read.await, &fetch.cached) {
-            // Among several mirrors one may always lag.
+            // With several mirrors, one may lag indefinitely, so an older generation is never accepted.
             let outlasts = || fetch.sources.len() > 1 || self.fetcher.is_held_back(fetch, cached);
             if generations.is_older(url, &listing) && outlasts() {
                 tracing::info!(%url, "a mirror has an older generation");
@@ -166,14 +171,15 @@ impl Snapshots {
                 return Ok(Fetched::Older);
             }
         }
-        // The files that it names have to be known before any client can be handed it.
+        // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.learn(url, entry).await;
         let gone = || Fault::internal("the new root went away in the meantime");
         let linked = self.store.link(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
         Ok(Fetched::Replaced(linked))
     }
 
-    /// Brings all files of the next generation whose predecessors clients use. Is enough of them there for it to be handed out?
+    /// Fetches the files of the next generation whose previous versions clients use. Returns whether the generation is
+    /// complete enough to serve.
     async fn is_whole_enough(&self, fetch: &Fetch, from: &Holder, cached: &Entry, next: &Listing) -> bool {
         let (url, held_back) = (&fetch.url, &self.held_back);
         let mut in_use = Vec::new();
@@ -195,11 +201,12 @@ impl Snapshots {
                 Ok(Ok(())) => continue,
                 Ok(Err(flaw)) => {
                     let flaw = if is_list { flaw } else { Flaw::Optional };
-                    // A file that one generation lacks is missing in the next, too: the waiting begins anew only after a whole one.
+                    // A file that one generation lacks is likely to be missing from the next too, so the wait restarts
+                    // only after a complete generation.
                     let since = if flaw == Flaw::Unfinished { cached.confirmed_at() } else { Timestamp::default() };
                     held_back.goes_on(fetch.key, flaw, since, self.clock.now())
                 }
-                // It has had its time.
+                // The download has already used up the hold-back time.
                 Err(_) => false,
             };
             if is_held_back {
@@ -216,11 +223,11 @@ impl Snapshots {
         true
     }
 
-    /// Is the file there, or can it be had? Else why not.
+    /// Ensures that a listed file is available to clients, or returns the reason why it is not.
     async fn bring_in_part(&self, listed: &Listed, is_by_hash: bool, from: &Holder) -> Result<(), Flaw> {
         let fetcher = &self.fetcher;
         let wanted = classify(&listed.url).wanted().promised(&listed.promise);
-        // A peer with the root has it, too, even if word of that has not come here yet.
+        // A peer that has the top-level metadata also has this file, even if the catalogue does not show that yet.
         if let (Holder::Peer(peer), Some(key)) = (from, listed.promise.digest.content_key()) {
             fetcher.copy(key, *peer).await;
         }
@@ -229,7 +236,8 @@ impl Snapshots {
         }
         let mut named = self.options.repos.resolve(&listed.url);
         if let Some(hashed) = by_hash(listed).filter(|_| is_by_hash) {
-            // A mirror that is just being changed may have the old content under the name, but not under the digest.
+            // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
+            // URL.
             named.sources.splice(0..0, self.options.repos.resolve(&hashed).sources);
         }
         let flaw = match fetcher.fetch(Fetch::new(named, wanted.clone())).await.0 {
@@ -249,9 +257,10 @@ impl Snapshots {
     }
 }
 
-/// Has a client asked for this file of an earlier generation? Then it is found by the name by which that was: its own, or one by its digest.
-/// A file that was only brought in with its generation is found by its content. So a file that nobody has wanted since the oldest
-/// remembered is fetched no more.
+/// Returns whether a client has requested this file of an earlier generation.
+///
+/// A requested file is cached under its URL or its `by-hash` URL, whereas a prefetched file is cached only under its
+/// digest. A file therefore stops being prefetched once no client has requested it in any remembered generation.
 async fn is_in_use(store: &Store, listed: &Listed) -> bool {
     for url in [Some(&listed.url), by_hash(listed).as_ref()].into_iter().flatten() {
         let entry = store.lookup(url.key_hash()).await.unwrap_or_default();
@@ -262,12 +271,12 @@ async fn is_in_use(store: &Store, listed: &Listed) -> bool {
     false
 }
 
-/// Returns the URL of a file by its digest on a Debian mirror.
+/// Returns the `by-hash` URL of a file on a Debian mirror.
 fn by_hash(listed: &Listed) -> Option<Url> {
     Url::parse(&family::by_hash(listed.url.as_str(), &listed.promise.digest)).ok()
 }
 
-/// Do mirrors answer, and not have this version?
+/// Returns whether the mirrors were reachable but did not have the requested version.
 fn is_lacking(fetched: &Fetched) -> bool {
     use Cause::*;
     match fetched {
