@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_root_is_followed_once_a_connection_and_minute() {
+    fn revalidation_is_due_once_a_minute_per_connection() {
         let (followed, root) = (Followed::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let clients = [(); 2].map(|()| Caller::connected(IpAddr::from([192, 0, 2, 1])));
         let begin = |client: usize, second: u64| followed.begin(clients[client], &root, Timestamp(second * 1000));
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_counts_more_than_an_address() {
+    fn version_of_connection_overrides_version_of_address() {
         let (handed, root) = (ClientRoots::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let clients = [(); 3].map(|()| Caller::connected(IpAddr::from([192, 0, 2, 1])));
         handed.note(clients[0], &root, Some([1; 32]));
