@@ -1,4 +1,4 @@
-//! Fetches ahead of demand, at the pace of transfers that nobody waits for; and takes in files that somebody has brought by hand.
+//! Prefetches files at a throttled rate, and imports local files into the cache.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -11,20 +11,20 @@ use crate::repository::Promise;
 use crate::rules::packages;
 use crate::store::{Entry, Plan, Store, blocking};
 
-/// Bytes of an imported file that are in memory at the same time.
+/// Size of the read buffer for an import, in bytes.
 const IMPORT_PIECE: usize = 1024 * 1024;
 
 impl Fetcher {
-    /// Has this node, or another of the site, what a repository names under this URL?
+    /// Returns whether any node in the site has the content that a repository lists at `url`.
     pub async fn is_in_site(&self, url: &Url, promise: Option<&Promise>) -> bool {
         let (key, wanted) = self.options.meant(url, promise);
         self.find(&key, &wanted).await.is_some() || self.site.copies_elsewhere(&wanted.key(&key)) > 0
     }
 
-    /// Brings to this node what a repository names under this URL.
+    /// Prefetches the content that a repository lists at `url` into this node's cache.
     ///
     /// # Errors
-    /// Nobody has it, or it is something else than what was promised, or it cannot be stored.
+    /// Fails if no source has the content, if it does not match the expected checksum, or if it cannot be cached.
     pub async fn bring(&self, url: &Url, promise: Option<&Promise>, pace: &Arc<Pace>) -> Result<(), Fault> {
         let (_, wanted) = self.options.meant(url, promise);
         let fetch = Fetch::ahead(self.options.repos.resolve(url), wanted, Duration::ZERO, pace);
@@ -40,14 +40,13 @@ impl Fetcher {
         }
     }
 
-    /// Stores a file that somebody has brought, under the URL by which a repository names it, if it is what is promised. Blocks the calling
-    /// task, no thread, for as long as that takes.
+    /// Imports a local file into the cache under its repository URL. The file is read on a blocking thread.
     ///
     /// # Errors
-    /// It is something else, or it cannot be read or stored.
+    /// Fails if the file does not match `promise`, or cannot be read or cached.
     pub async fn import(&self, url: &Url, promise: &Promise, file: impl Read + Send + 'static) -> Result<(), Fault> {
         let (key, wanted) = self.options.meant(url, Some(promise));
-        // A download of the same may be under way.
+        // Use a temporary key, because a download of the same content may be in progress.
         let own_key = KeyHash::of(format!("import {key}").as_bytes());
         let head = packages::stored_head(&http::HeaderMap::new(), self.clock.now());
         let plan = Plan::new(key.clone(), own_key, wanted.class, head, promise.size);
@@ -61,10 +60,10 @@ impl Fetcher {
     }
 }
 
-/// Stores what a file has, if it is what the plan says.
+/// Copies `file` into the cache as described by `plan`.
 ///
 /// # Errors
-/// It is something else, or it cannot be read or stored.
+/// Fails if the content does not match the plan's length or digest, or cannot be read or cached.
 pub(crate) async fn store_file(
     store: &Store,
     plan: Plan,

@@ -1,5 +1,5 @@
-//! Judges an upstream's answer: the stored version is current, a download begins, or the next mirror is asked; and the sum, when none of
-//! them has the content.
+//! Evaluates upstream responses. A response confirms the cached version, starts a download, or causes the next mirror
+//! to be tried. If no mirror has the content, their results are combined into one outcome.
 
 use std::sync::Arc;
 
@@ -23,28 +23,29 @@ use crate::rules::{Head, NotStored, packages};
 use crate::store::{Entry, Plan, Store};
 use crate::upstream::Answer;
 
-/// The mirrors' answers so far.
+/// The results from the mirrors that have been tried so far.
 #[derive(Default)]
 pub(super) struct Survey {
     pub(super) permission: Permission,
-    /// How many are asked at most.
+    /// The number of mirrors that will be tried at most.
     pub(super) asked: usize,
-    /// How many said 404 or 410.
+    /// The number of mirrors that responded with 404 or 410.
     gone: usize,
-    /// The first refusal that is an answer (403, 404, …), to be passed on when nobody has anything better; rather that of the mirror which the
-    /// client has named.
+    /// The error response (403, 404, …) to forward if no mirror has the content. It is that of the mirror that the
+    /// client named, or else the first one received.
     refusal: Option<SmallAnswer>,
-    /// It is that mirror's: the client would have got it without the node.
+    /// Whether `refusal` came from the mirror that the client named, so the client would also have got it without the
+    /// node.
     is_own_refusal: bool,
-    /// The first web page that came instead of a package, likewise.
+    /// The first web page that was sent instead of the file. It is forwarded if no mirror has the content.
     page: Option<Box<Answer>>,
-    /// Why a source could not be reached; the first counts most.
+    /// The error from the first unreachable mirror.
     unreachable: Option<Fault>,
-    /// A fault that is no reachability matter.
+    /// The first error of any other kind.
     other: Option<Fault>,
-    /// Somebody has it in another length than the repository's metadata says.
+    /// Whether a mirror announced a length that differs from the one in the repository's metadata.
     is_contradicted: bool,
-    /// The first older version than what is stored, with the mirror that has it.
+    /// The first response that is older than the cached version, and the mirror that sent it.
     older: Option<(Box<Received>, Url)>,
 }
 
@@ -54,7 +55,7 @@ impl Survey {
         place.get_or_insert(fault);
     }
 
-    /// Why what is stored has to do: upstream is not there, or what answers in its place is not upstream.
+    /// Returns the error that justifies serving stale content: upstream is unreachable or sent an invalid response.
     fn excuse(&self) -> Option<Fault> {
         let broken = self.other.as_ref().filter(|fault| fault.whose == Whose::Upstream);
         self.unreachable.as_ref().or(broken).cloned()
@@ -69,7 +70,7 @@ impl Survey {
 }
 
 impl Fetcher {
-    /// Judges an answer; `None` when the next mirror has to be asked.
+    /// Evaluates one mirror's response. Returns `None` if the next mirror should be tried.
     pub(super) async fn judge(
         &self,
         fetch: &Fetch,
@@ -98,7 +99,7 @@ impl Fetcher {
                 survey.failed(Fault::malformed(source.authority(), detail));
                 None
             }
-            // Bytes of another length cannot be what is meant; they need not come to be compared.
+            // Content of the wrong length cannot match the checksum, so there is no need to download it.
             StatusCode::OK if answer.body.length().zip(fetch.wanted.size()).is_some_and(|(a, b)| a != b) => {
                 let length = answer.body.length().unwrap_or(0);
                 let detail = format!("{length} bytes of another version than the repository's metadata names");
@@ -108,8 +109,8 @@ impl Fetcher {
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => match self.compare_with_stored(fetch, source, answer) {
                 Some(Comparison::Same) => Some(Fetched::Confirmed),
-                // A mirror may lag: another may even have a newer one. A stored root that says nothing, as half of one or a portal's words do, is no version
-                // at all.
+                // This mirror may be lagging, so try the others. Cached top-level metadata that could not be parsed,
+                // such as a truncated file or a captive portal's page, does not count as newer.
                 Some(Comparison::Older)
                     if root::place(&fetch.url).is_none() || self.options.generations.knows(&fetch.url) =>
                 {
@@ -130,7 +131,7 @@ impl Fetcher {
                 survey.failed(Fault::malformed(source.authority(), "a redirect that leads nowhere"));
                 None
             }
-            // Somebody on the way has changed it, say (203): nobody else is to get that.
+            // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
             status if status.is_success() => Some(Fetched::unshared(received.answer)),
             _ => {
                 match small(received.answer).await {
@@ -142,7 +143,8 @@ impl Fetcher {
         }
     }
 
-    /// Compares upstream's version with the stored one, if that may still be wanted. The same version is confirmed by it.
+    /// Compares upstream's version with the cached one, if that is still a candidate. If they are the same, marks the
+    /// cached entry as revalidated.
     fn compare_with_stored(&self, fetch: &Fetch, source: &Url, answer: &Answer) -> Option<Comparison> {
         let entry = fetch.candidate()?;
         let has_others = fetch.trusts_dates && has_several_tags(&entry.head.fields);
@@ -153,14 +155,14 @@ impl Fetcher {
             return Some(Comparison::Newer);
         }
         if version == Comparison::Same {
-            // A tag, where we had none, is what the next question will be about.
+            // Save a newly available `ETag` for the next conditional request.
             let news = !entry.head.fields.contains_key(ETAG) && answer.fields.contains_key(ETAG);
             self.store.confirm(entry, news.then(|| packages::updated(&entry.head, &answer.fields)));
         }
         Some(version)
     }
 
-    /// An answer with content: a download begins, unless it is not to be stored.
+    /// Starts a download from a response that has content, or passes the response through if it is uncacheable.
     async fn receive(&self, fetch: &Fetch, source: &Url, received: Received, permission: &mut Permission) -> Fetched {
         let Received { answer, partial, .. } = received;
         let storable = packages::storable(&fetch.url, answer.status, &answer.fields);
@@ -188,7 +190,7 @@ impl Fetcher {
         self.begin(NewDownload { taken_up: partial, grant: permission.grant.take(), ..download })
     }
 
-    /// Begins a download. An answer that the store cannot take is passed on as it is.
+    /// Starts a download. If the cache cannot accept it, the upstream response is passed through.
     pub(super) fn begin(&self, download: NewDownload) -> Fetched {
         // Another source may have started to deliver the same digest while this one was being waited for.
         let is_same = |other: &Arc<Download>| other.plan().digest == download.plan.digest;
@@ -211,19 +213,20 @@ impl Fetcher {
         Download::relay(self, self.new_download(fetch, head, total, Source::Upstream(Box::new(answer))))
     }
 
-    /// Returns the download for a fetch of what a source sends.
+    /// Builds the parameters for downloading the content of `fetch` from `source`.
     pub(super) fn new_download(&self, fetch: &Fetch, head: Head, total: Option<u64>, source: Source) -> NewDownload {
         let (url, digest) = (fetch.url.clone(), fetch.wanted.digest().cloned());
         let plan = Plan { digest, ..Plan::new(url, fetch.key, fetch.wanted.class, head, total) };
         let mut download = NewDownload::new(plan, source, fetch.sources.clone(), fetch.request_fields(&self.hops));
-        // A client that has read a root may ask in the same moment for the files that it names: by then the node has begun to read it, too.
+        // A client may request the listed files as soon as it has the top-level metadata. Withhold the last bytes until
+        // the node has started to parse it.
         download.terms.hold_back = root::place(&fetch.url).is_some();
         download.terms.on_complete = Some(self.on_complete(fetch));
         download.terms.pace = fetch.ahead.as_ref().map(|ahead| ahead.pace.clone());
         download
     }
 
-    /// Nobody had the content: what is stored, the best refusal, or the fault.
+    /// Chooses the outcome when no mirror had the current content: the cached version, an error response or a failure.
     pub(super) async fn conclude(&self, fetch: &Fetch, survey: &mut Survey) -> Fetched {
         if let Some((older, source)) = survey.older.take() {
             let is_all = survey.excuse().is_none() && survey.refusal.is_none();
@@ -235,7 +238,7 @@ impl Fetcher {
         if survey.is_contradicted {
             self.contradicted.insert(fetch.key, true);
         }
-        // A file that the repository's metadata still names stays, and is served.
+        // A file that the repository's metadata still lists stays in the cache and is served.
         let is_kept = fetch.cached.is_some() && self.options.generations.is_named(&fetch.url);
         let gone = survey.gone == survey.asked && survey.gone > 0 && !is_kept;
         if fetch.cached.is_some() && !gone {
@@ -245,15 +248,15 @@ impl Fetcher {
             }
         }
         if gone && fetch.cached.is_some() {
-            // The same content under the URL of another mirror is another matter.
+            // Purge only the keys of this request. The same content may still exist under another mirror's URL.
             self.forget_in_site(What::Keys(Few::of(fetch.names().map(|name| Key(name.0))))).await;
         }
         match (survey.refusal.take(), survey.page.take(), survey.unreachable.take().or(survey.other.take())) {
             (Some(answer), _, None) => Fetched::Small(Arc::new(answer)),
             (Some(answer), ..) if survey.is_own_refusal => Fetched::Small(Arc::new(answer)),
             (_, Some(page), _) => Fetched::unshared(page),
-            // A file that not every repository has, and whose root is here without it: clients that found that root here have asked for it before. They do so
-            // now as well, instead of giving up.
+            // The file is optional, and the top-level metadata was cached without it, so clients have coped with its
+            // absence before. Respond with 404 so that they continue instead of giving up.
             (_, None, Some(fault)) if is_stored(&self.store, root::read_without(&fetch.url)).await => {
                 tracing::debug!(url = %fetch.url, %fault, "clients have done without it");
                 let (status, fields) = (StatusCode::NOT_FOUND, HeaderMap::new());
@@ -265,8 +268,8 @@ impl Fetcher {
         }
     }
 
-    /// Is another version that comes now one of a root that clients have here, or that has to be signed? Then it is not handed out as it
-    /// comes.
+    /// Returns whether a new version of this file requires a generation switch instead of being streamed to clients.
+    /// This applies to top-level metadata that is already in use or whose signature must be verified.
     pub(super) async fn is_next_root(&self, fetch: &Fetch) -> bool {
         if self.options.keyring(&fetch.url).is_some() {
             return true;
@@ -274,7 +277,7 @@ impl Fetcher {
         if fetch.cached.is_none() || !self.options.generations.knows(&fetch.url) {
             return false;
         }
-        // Clients that ask for its signature get that of the root that they have.
+        // A detached signature must match the version of the metadata that each client has.
         let signature = Signature::of(&fetch.url).and_then(|signature| match signature {
             Signature::Beside(beside) => Some(beside),
             Signature::Within => None,
@@ -282,13 +285,15 @@ impl Fetcher {
         root::names_others(&fetch.url) || is_stored(&self.store, signature).await
     }
 
-    /// Is an older version that all of upstream has still held back? It has gone back if it goes on saying so.
+    /// Returns whether to keep ignoring an older version that all mirrors serve. If they serve it for long enough,
+    /// upstream is assumed to have rolled back.
     pub(crate) fn is_held_back(&self, fetch: &Fetch, entry: &Entry) -> bool {
         self.held_back.goes_on(fetch.key, Flaw::Older, entry.confirmed_at(), self.clock.now())
     }
 
-    /// Does the stored version stay although a web page, or a redirect that leads nowhere, has come? It may be a captive portal's, or pass. What
-    /// may change gives way if that goes on: upstream has given the repository up, and clients have to hear of it.
+    /// Returns whether to keep the cached version after receiving a web page or a broken redirect, which may be
+    /// temporary or come from a captive portal. A mutable file is kept only for a limited time, because clients must
+    /// find out if upstream has retired the repository.
     fn may_be_no_answer(&self, fetch: &Fetch, source: &Url, answer: &Answer) -> bool {
         let Some(entry) = &fetch.cached else { return false };
         let flaw = if is_by_https(source, answer) { Flaw::OwnPage } else { Flaw::Page };
@@ -296,7 +301,8 @@ impl Fetcher {
     }
 }
 
-/// Is it a page instead of the file? Where a digest is known, and nothing hints at that, the digest tells.
+/// Returns whether the response is a web page instead of the requested file. If the digest is known and the headers do
+/// not indicate a page, detection is left to the digest check.
 async fn is_page(fetch: &Fetch, answer: &mut Answer) -> bool {
     let wanted = &fetch.wanted;
     let is_told = wanted.digest().is_some() && !packages::is_web_page(&answer.fields);
@@ -305,7 +311,7 @@ async fn is_page(fetch: &Fetch, answer: &mut Answer) -> bool {
     }
     match answer.body.first().await {
         Ok(first) => packages::is_page(wanted, &fetch.url, &answer.fields, &first),
-        // Readers that go on are told the reason.
+        // The error is reported later, when the body is read.
         Err(_) => false,
     }
 }
@@ -321,7 +327,7 @@ async fn is_stored(store: &Store, url: Option<Url>) -> bool {
     store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some())
 }
 
-/// Has it come over HTTPS all the way? Then it is upstream's word, and no captive portal's.
+/// Returns whether both the request and the final URL use HTTPS, which rules out a captive portal.
 fn is_by_https(source: &Url, answer: &Answer) -> bool {
     source.is_https() && answer.url.is_https()
 }

@@ -1,4 +1,5 @@
-//! A download in progress. It writes to a growing file at the speed of its source, and any number of readers follow at theirs.
+//! A download in progress. It writes to a file at the speed of its source, while any number of readers follow at their
+//! own speed.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,15 +27,15 @@ use crate::store::{Entry, Growing, ObjectId, Plan};
 use crate::telemetry::{Hierarchy, Telemetry, status};
 use crate::upstream::{Answer, Patience, Request};
 
-/// With a digest known in advance, this many bytes at the end are held back until it matches.
+/// The number of trailing bytes that are withheld from readers until the expected digest has been verified.
 pub const HELD_BACK: u64 = 64 * 1024;
 
-/// A source that brings fewer bytes a second trickles, when it has had so much time.
+/// A download counts as trickling if it averages fewer bytes per second than this after `TRICKLE_AFTER`.
 const TRICKLE: u64 = 100;
 const TRICKLE_AFTER: Duration = Duration::from_secs(60);
 
-/// With so many downloads in progress clients get the end of a new one only when it has landed. A client that asks for one small file after
-/// the other is then no faster than the disk.
+/// With this many downloads in progress, clients get the end of a new one only after it is committed to the cache. This
+/// keeps a client that requests many small files from outrunning the disk.
 pub(super) const CROWD: usize = 64;
 
 /// The source of a download: an upstream server, or a peer.
@@ -56,7 +57,7 @@ impl Source {
         Ok(chunk)
     }
 
-    /// Does anything but the end of the connection say where it ends?
+    /// Returns whether the end of the body is marked by something other than the connection closing.
     pub(super) fn has_end(&self) -> bool {
         match self {
             Self::Upstream(answer) => answer.body.has_end(),
@@ -64,7 +65,7 @@ impl Source {
         }
     }
 
-    /// Returns the host that a fault is about.
+    /// Returns the host or peer name to use in error messages.
     pub(super) fn host(&self) -> String {
         match self {
             Self::Upstream(answer) => answer.url.host().to_owned(),
@@ -72,7 +73,7 @@ impl Source {
         }
     }
 
-    /// In the words of `status` and the access log.
+    /// Describes the source for `status` and the access log.
     pub(super) fn via(&self) -> String {
         match self {
             Self::Upstream(answer) => answer.via.to_string(),
@@ -81,48 +82,49 @@ impl Source {
     }
 }
 
-/// The download that begins.
+/// The parameters for starting a download.
 pub struct NewDownload {
     pub plan: Plan,
-    /// Brings the content, or the rest of what was taken up.
+    /// Supplies the content, or the remainder if `taken_up` is set.
     pub source: Source,
-    /// The remains of an earlier run.
+    /// A partial download to resume.
     pub taken_up: Option<Arc<Growing>>,
-    /// The site's permission, where it was needed.
+    /// The download lease, if one was needed.
     pub grant: Option<Grant>,
-    /// The object that it has to be, if a peer has said so.
+    /// The expected object ID, if a peer has reported one.
     pub object: Option<ObjectId>,
     /// The key under which the peer has the content. It can be the key of a URL where the plan has that of a digest.
     pub peer_key: Option<KeyHash>,
     pub terms: Terms,
 }
 
-/// The terms of a download, from its beginning to its end.
+/// Options that stay fixed for the lifetime of a download.
 pub struct Terms {
-    /// All URLs of the same content, in order of preference; the first is asked again first.
+    /// All URLs of the content, in order of preference. A retry starts with the first.
     pub sources: Vec<Url>,
-    /// The fields that it was asked for with, but for ranges and conditions: what is missing is asked for with the same.
+    /// The headers of the original request, without ranges and conditions. Requests for missing parts reuse them.
     pub fields: HeaderMap,
-    /// Whether the store is to have it. What others have and few ask for here passes through.
+    /// Whether to cache the content. Content that peers have and that is rarely requested here is only passed through.
     pub keep: bool,
-    /// It is made for the site: nobody here has asked for it, and upstream is not asked unless somebody comes to read it.
+    /// Whether the download is a replica that no client requested. It falls back to upstream only if a reader joins.
     pub is_copy: bool,
-    /// Readers get the end of it only when it has landed, as they do where a digest is to be compared.
+    /// Whether to withhold the last bytes from readers until the object is committed. This is always the case when a
+    /// digest must be verified.
     pub hold_back: bool,
-    /// Called when it has ended, before its readers learn of that or get what was held back.
+    /// Called when the download ends, before readers are notified or get the withheld bytes.
     pub on_complete: Option<OnComplete>,
-    /// How fast it comes as long as nobody reads it; as fast as it can, where that is not said.
+    /// Throttles the download while it has no readers. `None` means full speed.
     pub pace: Option<Arc<Pace>>,
 }
 
-/// The work after an object has been stored, or when there is none. Does not block.
+/// A callback that receives the cached entry or the error when a download ends. It must not block.
 pub(super) type OnComplete = Box<dyn Fn(Result<&Arc<Entry>, &Fault>) + Send + Sync>;
 
-/// Why there is no download, with the answer if it is still there.
+/// The reason why a download could not start, and the upstream response if it can still be passed through.
 pub(super) type NotBegun = (Fault, Option<Box<Answer>>);
 
 impl NewDownload {
-    /// The usual: all of it from here, to be stored.
+    /// Creates the parameters for an unthrottled download that starts from the beginning and is cached.
     pub fn new(plan: Plan, source: Source, sources: Vec<Url>, fields: HeaderMap) -> Self {
         let terms =
             Terms { sources, fields, keep: true, is_copy: false, hold_back: false, on_complete: None, pace: None };
@@ -130,38 +132,38 @@ impl NewDownload {
     }
 }
 
-/// One download in progress, or just ended.
+/// A download that is in progress or has just ended.
 pub struct Download {
     pub(super) fetcher: Fetcher,
     pub(super) growing: Arc<Growing>,
     pub terms: Terms,
     pub started: Timestamp,
-    /// Its result, once it has ended.
+    /// Set when the download ends.
     pub(super) outcome: OnceLock<Result<Arc<Entry>, Fault>>,
     pub(super) ties: Mutex<Ties>,
-    /// Bytes have arrived, or it has ended.
+    /// Notified when bytes arrive, when readers join or leave, and when the download ends.
     pub(super) news: Notify,
     pub(super) readers: AtomicUsize,
     pub(super) had_readers: AtomicBool,
-    /// It has come so slowly so far that it may never end.
+    /// Whether the download has been so slow that it may never finish.
     pub(super) trickles: AtomicBool,
     pub(super) side: Mutex<SideRequests>,
     source: Mutex<Arc<str>>,
 }
 
 impl Download {
-    /// Makes the file and enters the download in the list. Blocks.
+    /// Creates the file and registers the download. Blocks on disk I/O.
     pub(super) fn begin(fetcher: &Fetcher, new: NewDownload) -> Result<(Arc<Self>, Source), NotBegun> {
         let (store, plan, mut source, mut terms) = (&fetcher.store, new.plan, new.source, new.terms);
         let is_from_peer = matches!(source, Source::Peer(_));
-        // A copy of a peer's object passes through where it would take the place of the only copy of another.
+        // Do not cache a duplicate of a peer's object if that would evict the site's only copy of another object.
         let is_duplicate = is_from_peer && plan.class == Class::Package;
         terms.keep &= !is_duplicate || store.has_room_for_duplicate(&plan.key, plan.total.unwrap_or(0));
         if terms.is_copy && !terms.keep {
             let detail = "a copy of what another node has would take the place of what no other has".into();
             return Err((Fault::new(Cause::DiskFull { detail }), None));
         }
-        // Readers get the content from the peers that have it if the disk takes nothing.
+        // If the disk refuses the content, readers can still get it from the peers that have it.
         let for_readers = (is_from_peer && !terms.is_copy).then(|| plan.clone());
         let growing = match (new.taken_up.map_or_else(|| store.begin(plan), Ok), for_readers) {
             (Ok(growing), _) => growing,
@@ -178,10 +180,10 @@ impl Download {
             }
         };
         if !terms.keep {
-            // Readers do not need its name.
+            // Readers use the open file, so it can be unlinked now.
             growing.discard();
         }
-        // A body that is only passed on may pause for longer.
+        // The response may have been requested with the longer stall timeout of pass-through bodies.
         if let Source::Upstream(answer) = &mut source {
             answer.body.set_patience(Patience::OF_CLIENTS.stall);
         }
@@ -237,17 +239,17 @@ impl Download {
         self.growing.version()
     }
 
-    /// Length of the whole content, once it is known.
+    /// Returns the total length in bytes, once it is known.
     pub fn total(&self) -> Option<u64> {
         self.entry().map(|entry| entry.size).or_else(|| self.growing.total())
     }
 
-    /// A cursor over the content.
+    /// Creates a new reader of the content.
     pub fn reader(self: &Arc<Self>) -> Reader {
         Reader::new(self.clone())
     }
 
-    /// Returns the present source of the bytes.
+    /// Describes the source that currently supplies the bytes.
     pub fn source(&self) -> String {
         self.source.lock().to_string()
     }
@@ -256,7 +258,7 @@ impl Download {
         *self.source.lock() = source.into();
     }
 
-    /// Asks upstream for a part of this version: as it was first asked for, with a range.
+    /// Requests a range of this version from upstream, with the headers of the original request.
     pub(super) async fn ask_upstream(
         &self,
         url: &Url,
@@ -284,7 +286,7 @@ impl Download {
         }
     }
 
-    /// Something has come, however little: others who wait for this download learn that it goes on.
+    /// Reports progress to the nodes that wait for this download, and updates `trickles`.
     pub(super) fn progressed(&self) {
         if let Some(grant) = &mut self.ties.lock().grant {
             grant.progressed();
@@ -294,7 +296,8 @@ impl Download {
         self.trickles.store(trickles, Ordering::Relaxed);
     }
 
-    /// How far a reader at `offset` may read now: the end of what is there, less what is held back.
+    /// Returns the offset up to which a reader at `offset` may read: the end of the received bytes, excluding any that
+    /// are withheld.
     pub(super) fn readable_until(&self, offset: u64) -> u64 {
         let present = self.growing.present_until(offset);
         if matches!(self.outcome.get(), Some(Ok(_))) || !self.terms.hold_back {
@@ -308,12 +311,13 @@ impl Download {
         self.readers.load(Ordering::Relaxed) > 0
     }
 
-    /// Is anybody served by going on? A package always is: it was asked for once and will be again.
+    /// Returns whether the download should continue. A package is normally finished even without readers, because it is
+    /// likely to be requested again.
     pub(super) fn worth_finishing(&self) -> bool {
         let present = self.growing.present_bytes();
         match self.growing.total() {
             _ if self.is_read() => true,
-            // A new reader waits for the landing, which is to be no wait for anybody.
+            // New readers wait for a complete download to be committed, so the commit must not wait for a reader.
             _ if self.is_complete() => true,
             _ if !self.terms.keep || self.trickles.load(Ordering::Relaxed) => false,
             None => false,
@@ -321,14 +325,14 @@ impl Download {
         }
     }
 
-    /// Forgets the bytes so far, if no reader has got any of them.
+    /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether it did.
     pub(super) fn begin_anew(&self) -> bool {
         let shown =
             self.growing.total().is_none_or(|total| total > HELD_BACK) && self.had_readers.load(Ordering::Relaxed);
         !shown && self.growing.forget_all()
     }
 
-    /// All bytes are there.
+    /// Returns whether all bytes have been received.
     pub(super) fn is_complete(&self) -> bool {
         self.growing.total().is_some_and(|total| self.growing.missing(0..total).is_none())
     }
@@ -338,7 +342,8 @@ impl Download {
         self.outcome.get()?.as_ref().ok().cloned()
     }
 
-    /// Waits until something is so. It is looked at again whenever bytes have come, readers have come or gone, or it has ended.
+    /// Waits until `look` returns a value. It is called again whenever bytes arrive, readers join or leave, or the
+    /// download ends.
     pub(super) async fn until<T>(&self, mut look: impl FnMut() -> Option<T>) -> T {
         loop {
             let mut news = std::pin::pin!(self.news.notified());
@@ -350,26 +355,28 @@ impl Download {
         }
     }
 
-    /// Waits until the download has ended, well or not.
+    /// Waits until the download has succeeded or failed.
     pub async fn completed(&self) {
         self.until(|| self.outcome.get().map(drop)).await;
     }
 
-    /// The same; returns what has been stored, if anything has.
+    /// Waits until the download has ended, and returns the cached entry if there is one.
     pub async fn stored(&self) -> Option<Arc<Entry>> {
         self.completed().await;
         self.entry()
     }
 
-    /// The end of a download: the file is suspended or dropped, the download leaves the list, its readers learn why.
+    /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept
+    /// for resuming or discarded.
     pub(super) async fn end(self: &Arc<Self>, outcome: Result<Arc<Entry>, Fault>) {
         if let Err(fault) = &outcome {
-            // Bytes that the disk does not give back now it will not give back the next time.
+            // Resuming cannot fix these errors. In particular, bytes that the disk cannot read now will be unreadable
+            // next time too.
             let worthless = matches!(
                 fault.cause,
                 Cause::Changed { .. } | Cause::WrongDigest { .. } | Cause::TooLarge { .. } | Cause::Disk { .. }
             );
-            // A body of unknown length that broke off is worthless: nobody can say what is missing.
+            // An interrupted body of unknown length cannot be resumed, because the missing range is unknown.
             let worthless = worthless || self.growing.total().is_none();
             let growing = self.growing.clone();
             let _ = tasks::blocking("end a download", move || {
@@ -388,7 +395,7 @@ impl Download {
             in_progress.remove(&self.key());
         }
         drop(in_progress);
-        // Not while the lock is held: the site has one of its own.
+        // Release the lease after unlocking, because the site takes its own lock.
         let grant = self.ties.lock().grant.take();
         if let (Some(grant), Ok(_), true) = (grant, &outcome, self.terms.keep) {
             grant.stored();

@@ -1,4 +1,4 @@
-//! The table of all that is being fetched, by key, and what peers may have of it.
+//! The table of pending fetches and running downloads, and the lookup of local content for peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,21 +15,22 @@ use crate::os::clock::Timestamp;
 use crate::store::{Blob, Entry, ObjectId};
 use crate::telemetry::status;
 
-/// Longest body of unknown length that is shared while it comes.
+/// New readers cannot join a download of unknown length once it exceeds this many bytes.
 const ENDLESS: u64 = 8 * 1024 * 1024;
 
-/// The table of all that the node fetches: it is requested, then received. Cheap to clone.
+/// The node's pending fetches and running downloads, by key. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Downloads(pub(super) Arc<Table>);
 
 #[derive(Default)]
 pub(super) struct Table {
-    /// The fetches that have no answer yet.
+    /// Fetches that are still waiting for a response.
     pub(super) pending: Mutex<BTreeMap<KeyHash, PendingFetch>>,
     in_progress: Mutex<BTreeMap<KeyHash, Arc<Download>>>,
-    /// Downloads that are about to begin. Those that have begun lose their senders, and go with the next announcement.
+    /// Downloads that are about to start. The sender is dropped when a download starts, and the next call of `announce`
+    /// removes the entry.
     announcements: Mutex<BTreeMap<KeyHash, watch::Receiver<()>>>,
-    /// The node stops: whoever moves bytes lets go.
+    /// Set when the node shuts down, to cancel all transfers.
     stopping: watch::Sender<bool>,
 }
 
@@ -38,17 +39,17 @@ impl Downloads {
         self.0.in_progress.lock()
     }
 
-    /// The download of this key, if one is in progress.
+    /// Returns the running download for `key`, if a new reader may join it.
     pub fn join(&self, key: &KeyHash) -> Option<Arc<Download>> {
-        // A body of no announced length that is this long already may have no end: nobody else is tied to it. Nor to one that only
-        // trickles: another connection may bring it at once.
+        // Do not join a long body of unknown length, which may never end, or a trickling download, which a new
+        // connection may overtake.
         let endless =
             |download: &Download| download.growing.total().is_none() && download.growing.present_until(0) > ENDLESS;
         let is_worth_it = |download: &&Arc<Download>| !endless(download) && !download.trickles.load(Ordering::Relaxed);
         self.in_progress().get(key).filter(is_worth_it).cloned()
     }
 
-    /// As `join`; a download that has all its bytes and is just landing is waited for, and then there is none any more.
+    /// Like `join`, but if the download is already being committed, waits for the commit and returns `None`.
     pub async fn join_in_progress(&self, key: &KeyHash) -> Option<Arc<Download>> {
         let download = self.join(key)?;
         if !download.is_complete() {
@@ -58,12 +59,12 @@ impl Downloads {
         None
     }
 
-    /// Is a download of this key in progress, whether one may join it or not?
+    /// Returns whether a download of `key` is running, even one that cannot be joined.
     pub fn has(&self, key: &KeyHash) -> bool {
         self.in_progress().contains_key(key)
     }
 
-    /// Detaches a download: it is not stored and gets no new readers. Present readers go on.
+    /// Detaches a download, so that it is not cached and gets no new readers. Existing readers continue.
     pub fn disown(&self, key: &KeyHash) {
         let download = self.in_progress().remove(key);
         if let Some(download) = download {
@@ -71,14 +72,14 @@ impl Downloads {
         }
     }
 
-    /// The same for all whose URLs begin with this.
+    /// Detaches all downloads whose URL starts with `prefix`.
     pub fn disown_below(&self, prefix: &str) {
         let is_below = |download: &Download| download.plan().url.as_str().starts_with(prefix);
         let running = self.in_progress().iter().map(|(key, download)| (*key, download.clone())).collect::<Vec<_>>();
         running.iter().filter(|(_, download)| is_below(download)).for_each(|(key, _)| self.disown(key));
     }
 
-    /// Does anybody wait for bytes from upstream?
+    /// Returns whether any download from upstream has a reader.
     pub(super) fn clients_download(&self) -> bool {
         self.in_progress().values().any(|download| download.is_read() && download.peer().is_none())
     }
@@ -96,13 +97,14 @@ impl Downloads {
         }
     }
 
-    /// Ends all downloads: what has arrived is kept and taken up again later.
+    /// Stops all downloads, keeping the received bytes so that they can be resumed later.
     pub async fn suspend_all(&self) {
         self.0.stopping.send_replace(true);
         self.all_completed().await;
     }
 
-    /// Works on a download until the node stops; what has all its bytes lands all the same.
+    /// Runs `work`, or returns `None` if the node shuts down first. A download that has all its bytes is still
+    /// committed.
     pub(super) async fn unless_stopping<T>(&self, download: &Download, work: impl Future<Output = T>) -> Option<T> {
         let mut stopping = self.0.stopping.subscribe();
         let called_off = async {
@@ -112,14 +114,15 @@ impl Downloads {
             }
         };
         tokio::select! {
-            // First: where the runtime is going away no timer may be touched.
+            // Check for shutdown first, because timers must not be polled while the runtime shuts down.
             biased;
             () = called_off => None,
             done = work => Some(done),
         }
     }
 
-    /// Until the announcement is dropped peers that ask for this key wait: this node is about to begin the download, or to follow another's.
+    /// Announces that this node is about to download `key` or follow another node's download. Peer requests for the key
+    /// wait until the returned sender is dropped.
     pub(crate) fn announce(&self, key: KeyHash) -> watch::Sender<()> {
         let (announcement, end) = watch::channel(());
         let mut announcements = self.0.announcements.lock();
@@ -129,7 +132,7 @@ impl Downloads {
     }
 }
 
-/// This node's content of a key.
+/// The content that this node has for a key.
 pub enum Local {
     Nothing,
     Stored(Arc<Entry>, Arc<Blob>),
@@ -137,15 +140,15 @@ pub enum Local {
 }
 
 impl Fetcher {
-    /// Returns this node's content of a key, for a peer: nobody else is asked. `known`: only this very content will do. A download is newer than the
-    /// stored object.
+    /// Returns this node's content for `key` to serve a peer, without contacting any other source. If `known` is set,
+    /// only that object is acceptable. A running download takes precedence, because it is newer than the cached object.
     ///
     /// # Errors
-    /// The stored object cannot be read.
+    /// Fails if the cached object cannot be read.
     pub async fn here(&self, key: &KeyHash, known: Option<ObjectId>) -> Result<Local, Fault> {
         let announcement = self.downloads.0.announcements.lock().get(key).cloned();
         if let Some(mut end) = announcement {
-            // The sender is dropped, and never sends.
+            // The sender never sends, so this returns when it is dropped.
             let _ = end.changed().await;
         }
         if let Some(download) = self.downloads.join_in_progress(key).await

@@ -1,8 +1,8 @@
-//! Forgetting on purpose, at all nodes of the site: what an operator purges, and what upstream has no more.
+//! Removes content from all nodes of the site when an operator purges it or upstream has deleted it.
 //!
-//! An order says what goes and how long ago it was given. What upstream has confirmed since then stays. So does what is gone at upstream but
-//! still named by a repository that is served here. Nodes that are away are told when they are back; until then nobody takes from them what
-//! they still have of it.
+//! A purge order carries its age, and content that upstream has revalidated since the order was given is kept. Content
+//! that upstream has deleted is also kept while a repository's metadata still lists it. A node that is down receives
+//! the order when it returns, and until then its peers refuse its copies of the purged content.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::fault::Fault;
 use crate::store::Entry;
 
 impl Fetcher {
-    /// Follows another node's order; says how many went.
+    /// Executes a purge order from another node and returns the number of objects removed.
     pub async fn obey(&self, order: &Order) -> u64 {
         let forgotten = self.forget_here(&order.what, order.age, order.cause).await;
         forgotten.unwrap_or_else(|fault| {
@@ -24,13 +24,13 @@ impl Fetcher {
         })
     }
 
-    /// Forgets here and at all nodes what upstream has no more, or has changed.
+    /// Purges content that upstream has deleted or changed from all nodes, including this one.
     pub(crate) async fn forget_in_site(&self, what: What) {
         let _ = self.forget_here(&what, Duration::ZERO, message::Cause::Gone).await;
         self.site.tell_gone(what);
     }
 
-    /// Was this, as a peer has it by that URL and name, to be forgotten since upstream confirmed it?
+    /// Returns whether a peer's copy, last revalidated `age` ago, is covered by a later purge order.
     pub(super) fn is_forgotten(&self, url: &Url, name: KeyHash, theirs: &Url, age: Duration) -> bool {
         match self.site.is_forgotten(&[name, url.key_hash()], theirs.as_str(), age) {
             Some(message::Cause::Purged) => true,
@@ -39,10 +39,10 @@ impl Fetcher {
         }
     }
 
-    /// Forgets what was confirmed last so long ago, or longer.
+    /// Removes the matching local objects that were last revalidated at least `age` ago, and returns their number.
     ///
     /// # Errors
-    /// The store fails.
+    /// Fails if the cache cannot be read or updated.
     pub(crate) async fn forget_here(&self, what: &What, age: Duration, cause: message::Cause) -> Result<u64, Fault> {
         let until = self.clock.now().before(age);
         let generations = self.options.generations.clone();
@@ -53,12 +53,13 @@ impl Fetcher {
             What::Keys(keys) => {
                 let mut keys: Vec<_> = keys.iter().map(|key| KeyHash(key.0)).collect();
                 if cause == message::Cause::Purged {
-                    // A file that is gone at one mirror may be there at another; a purge is meant for the content, by whichever URL it was asked for.
+                    // An operator's purge applies to the content under all its URLs. In contrast, a file that one
+                    // mirror has deleted may still exist on another.
                     keys = self.store.with_other_names(keys).await?.into_iter().collect();
-                    // Not even what a peer is just sending of it is kept; who reads that reads on.
+                    // Running downloads of the content must not be cached either. Their readers can still finish.
                     keys.iter().for_each(|key| self.downloads.disown(key));
                 }
-                // However many names an object has, it is one.
+                // Count the object once, however many keys it had.
                 self.store.remove_where(keys, goes).await.map(|removed| removed.min(1))
             }
             What::Below(prefix) => {

@@ -1,5 +1,5 @@
-//! Which parts of a download are missing, and who waits for them. Readers far ahead of the main transfer get a request of their own, and so does the
-//! rest when its source pauses.
+//! Tracks the missing ranges of a download and fetches some of them with side requests. A side request serves a reader
+//! that is far ahead of the main transfer, or fetches the remainder when the source stalls.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,40 +15,41 @@ use crate::fault::Fault;
 use crate::os::tasks;
 use crate::rules::resume;
 
-/// How long a download that nobody reads and that is not worth finishing waits for a reader.
+/// How long a download that is not worth finishing waits for a reader before it is abandoned.
 const LONELY_MAX: Duration = Duration::from_secs(30);
 
-/// The same for one whose length is not known, when its last reader has left.
+/// How long a download of unknown length waits for a new reader after the last one has left.
 const ENDLESS_LONELY_MAX: Duration = Duration::from_secs(1);
 
-/// A reader this far ahead of the download gets a request of its own for its range.
+/// A reader that is this many bytes ahead of the download gets a side request for its range.
 const FAR_AHEAD: u64 = 1024 * 1024;
 
-/// Side requests of one download at the same time.
+/// Maximum number of concurrent side requests per download.
 const SIDE_REQUESTS_MAX: usize = 4;
 
-/// Parts that wait for one.
+/// Maximum number of ranges that are queued for a side request.
 const WANTED_MAX: usize = 256;
 
-/// Requests beside the main transfer.
+/// The state of the range requests that run in parallel with the main transfer.
 #[derive(Default)]
 pub(super) struct SideRequests {
     wanted: VecDeque<Range<u64>>,
-    /// The rest is wanted because its source pauses.
+    /// Whether the remainder has been queued because the source stalled.
     paused: bool,
     pub(super) under_way: Vec<Range<u64>>,
-    /// The source ignores `Range`, or its version cannot be named in `If-Range`.
+    /// Set after a side request fails, for example because the source ignores `Range` or has no validator for
+    /// `If-Range`.
     impossible: bool,
     call: Arc<Notify>,
 }
 
 impl Download {
-    /// Is it the source that the download began with, in whichever round?
+    /// Returns whether the index `source`, which wraps around the source list, refers to the original source.
     pub(super) fn began_with(&self, source: usize) -> bool {
         source.is_multiple_of(self.terms.sources.len().max(1))
     }
 
-    /// The first part of a gap that no side request is fetching.
+    /// Returns the first part of `gap` that no side request is fetching.
     pub(super) fn free_part(&self, gap: Range<u64>) -> Option<Range<u64>> {
         let side = self.side.lock();
         let mut start = gap.start;
@@ -59,7 +60,7 @@ impl Download {
         (start < end).then_some(start..end)
     }
 
-    /// All that is missing and that no side request is fetching, of a content of known length.
+    /// Returns all missing ranges that no side request is fetching. The result is empty if the length is unknown.
     pub(super) fn free_gaps(&self) -> Vec<Range<u64>> {
         let (mut gaps, mut at) = (Vec::new(), 0);
         let total = self.growing.total().unwrap_or(0);
@@ -75,7 +76,7 @@ impl Download {
         gaps
     }
 
-    /// How many bytes may be written at this offset before those of another transfer begin.
+    /// Returns how many bytes can be written at offset `at` before reaching bytes that are already present.
     pub(super) fn room_at(&self, at: u64) -> u64 {
         let Some(total) = self.growing.total() else { return u64::MAX };
         match self.growing.missing(at..total) {
@@ -89,11 +90,11 @@ impl Download {
         let _ = tokio::time::timeout(Duration::from_millis(100), self.news.notified()).await;
     }
 
-    /// Nobody reads and it is not worth going on: waits for a reader, for a while.
+    /// Waits until the download is worth finishing again, usually because a reader has joined. Fails after a timeout.
     pub(super) async fn wait_for_a_reader(&self) -> Result<(), Fault> {
         let somebody = self.until(|| self.worth_finishing().then_some(()));
-        // A body without a known end may have none: it goes soon after its last reader. Not at once, since who asks for the same in this
-        // moment has joined it already.
+        // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
+        // covers a request that has joined but has not started to read.
         let endless = self.growing.total().is_none() && self.had_readers.load(Ordering::Relaxed);
         let patience = if endless { ENDLESS_LONELY_MAX } else { LONELY_MAX };
         tokio::time::timeout(patience, somebody)
@@ -101,7 +102,7 @@ impl Download {
             .map_err(|_| Fault::internal("all clients left and it was not worth going on"))
     }
 
-    /// A reader waits at `range.start`: if that is far ahead of what is arriving, it is asked for on the side.
+    /// Queues a side request for a range that a reader is waiting for, if it is far ahead of the main transfer.
     pub(super) fn want(&self, range: Range<u64>) {
         let front = self.growing.present_until(0);
         let Some(total) = self.growing.total() else { return };
@@ -110,14 +111,14 @@ impl Download {
         }
         let mut side = self.side.lock();
         let is_known = side.under_way.iter().chain(&side.wanted).any(|known| known.contains(&range.start));
-        // More are dropped: their readers wait until the download comes to them.
+        // If the queue is full, the reader waits until the main transfer reaches its range.
         if !side.impossible && !is_known && side.wanted.len() < WANTED_MAX {
             side.wanted.push_back(range.start..range.end.min(total));
             side.call.notify_one();
         }
     }
 
-    /// The source pauses at `at`: the rest is asked for on the side, if that can be.
+    /// Queues a side request for the remainder, if possible, because the source has stalled at offset `at`.
     pub(super) fn want_beside(&self, at: u64) {
         let Some(total) = self.growing.total() else { return };
         let mut side = self.side.lock();
@@ -129,7 +130,7 @@ impl Download {
     }
 }
 
-/// Serves readers that wait far ahead of the main transfer, as long as the download flies.
+/// Runs the queued side requests for as long as the download is in progress.
 pub(super) async fn side_requests(download: Arc<Download>) {
     let permits = Arc::new(Semaphore::new(SIDE_REQUESTS_MAX));
     let call = download.side.lock().call.clone();
@@ -171,7 +172,7 @@ async fn fetch_aside(download: &Download, gap: Range<u64>) -> Result<(), Fault> 
     if resume::strong_validator(version.fields).is_none() && version.digest.is_none() {
         return Err(Fault::internal("the version cannot be named"));
     }
-    // Another mirror can go on only where a digest tells whether it has the same.
+    // Switch to another mirror only if a digest can confirm that it has the same content.
     let sources = &download.terms.sources;
     let elsewhere = download.side.lock().paused && version.digest.is_some();
     let url = sources.get(usize::from(elsewhere)).or(sources.first());
@@ -192,7 +193,7 @@ async fn write_aside(download: &Download, mut source: Source, gap: Range<u64>) -
         at += fits as u64;
         download.news.notify_waiters();
         if !is_new || download.growing.missing(at..gap.end).is_none() {
-            // The main transfer has overtaken it.
+            // The range is complete, or the main transfer has overtaken this request.
             break;
         }
     }

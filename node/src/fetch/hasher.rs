@@ -10,18 +10,20 @@ use crate::fault::Fault;
 use crate::os::tasks;
 use crate::store::Growing;
 
-/// Contents above this size have a thread behind the writer; below it one would cost more than it does.
+/// Content larger than this many bytes uses a background thread. For smaller content, the thread costs more than it
+/// saves.
 const HASH_BEHIND: u64 = 1024 * 1024;
 
-/// Hashes what is written, while it is still at hand: to read it back costs half as much as its BLAKE3. A digest that is to be compared
-/// takes several times as long, so that of what is large is made by a thread behind the writer, and nobody waits for it but the landing.
-/// That thread also records what is there, which waits for the disk.
+/// Hashes bytes while they are still in memory, because reading them back costs half as much as computing BLAKE3.
+///
+/// Verifying an expected digest takes several times longer, so for large content a background thread does the hashing
+/// and only the commit waits for it. That thread also records the download's progress, which blocks on the disk.
 pub(super) struct Hasher {
     growing: Arc<Growing>,
     behind: OnceLock<Behind>,
 }
 
-/// How to wake the thread behind the writer, and its end.
+/// The channel that wakes the background thread, and the thread's join handle.
 type Behind = (mpsc::SyncSender<()>, tokio::task::JoinHandle<Result<(), Fault>>);
 
 impl Hasher {
@@ -29,17 +31,17 @@ impl Hasher {
         Self { growing: download.growing.clone(), behind: OnceLock::new() }
     }
 
-    /// These parts have just been written at this offset.
+    /// Hashes `parts`, which have just been written at `offset`, or wakes the background thread to do so.
     pub(super) fn written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let has_digest = self.growing.plan().digest.is_some();
         let is_large = self.growing.total().is_none_or(|total| total > HASH_BEHIND);
         if !has_digest || !is_large {
             self.growing.hash_written(offset, parts)?;
         }
-        // The first piece is waited for: it is seen to with the next.
+        // A client is waiting for the first chunk, so defer starting the thread until the second.
         if is_large && offset > 0 && (has_digest || self.growing.is_record_due()) {
             let (wake, _) = self.behind.get_or_init(|| follow(self.growing.clone()));
-            // Full: it has been woken already.
+            // If the channel is full, a wake-up is already pending.
             let _ = wake.try_send(());
         }
         Ok(())
@@ -54,7 +56,7 @@ impl Hasher {
     }
 }
 
-/// Starts the thread behind the writer.
+/// Starts the background thread that hashes the written bytes and records progress.
 fn follow(growing: Arc<Growing>) -> Behind {
     let (wake, woken) = mpsc::sync_channel(1);
     let thread = tasks::blocking("hash", move || {

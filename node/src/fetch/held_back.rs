@@ -1,5 +1,5 @@
-//! Versions that upstream has and that are not handed out yet. What upstream goes on saying is what a client gets that asks it directly: to
-//! know better for ever would be worse than no cache.
+//! Limits how long the node withholds a version that upstream serves. A client without the cache would get that
+//! version, so withholding it indefinitely would be worse than having no cache.
 
 use std::time::Duration;
 
@@ -8,32 +8,32 @@ use quick_cache::sync::Cache;
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 
-/// Files that are remembered; whatever is forgotten is held back anew.
+/// Maximum number of remembered files. If a record is evicted, its hold-back period restarts.
 const FILES_MAX: usize = 4096;
 
-/// The reason for which a version that upstream has is not handed out.
+/// The reason why upstream's version is not served yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Flaw {
-    /// It is older than what is stored: of a lagging mirror, or what upstream has gone back to.
+    /// The version is older than the cached one, because a mirror lags or upstream has rolled back.
     Older,
-    /// Nobody has a file that it names, or it may not be stored.
+    /// A package index that the version lists is missing upstream or is uncacheable.
     Lacking,
-    /// A file that it names has not come.
+    /// The download of a package index that the version lists did not complete.
     Unfinished,
-    /// Either is so of a file that is no list of packages: most clients do without it.
+    /// A listed file other than a package index is unavailable. Most clients do not need such files.
     Optional,
-    /// A web page has come in its place, perhaps from a captive portal.
+    /// A web page was sent instead of the file, perhaps by a captive portal.
     Page,
-    /// The same over HTTPS, where nobody but upstream can answer.
+    /// A web page was sent over HTTPS, so it must have come from upstream itself.
     OwnPage,
 }
 
 impl Flaw {
-    /// For how long at most.
+    /// Returns the longest time for which a version is held back for this reason.
     pub(crate) fn limit(self) -> Duration {
         match self {
             Self::Older | Self::Page => Duration::from_secs(5 * 60),
-            // A mirror that is just being changed has the rest in a moment.
+            // A mirror that is synchronising usually has the remaining files shortly.
             Self::Lacking | Self::OwnPage => Duration::from_secs(20),
             Self::Unfinished => Duration::from_secs(30),
             Self::Optional => Duration::from_secs(8),
@@ -41,7 +41,7 @@ impl Flaw {
     }
 }
 
-/// Since when each file is held back.
+/// Records when each file was first held back.
 pub(crate) struct HeldBack(Cache<(KeyHash, Flaw), Timestamp>);
 
 impl HeldBack {
@@ -49,7 +49,8 @@ impl HeldBack {
         Self(Cache::new(FILES_MAX))
     }
 
-    /// Is it to be held back once more? What upstream has confirmed since (`confirmed_at`) begins anew.
+    /// Returns whether the version should still be held back. The period restarts if the cached version was revalidated
+    /// (`confirmed_at`) after the period began.
     pub(crate) fn goes_on(&self, key: KeyHash, flaw: Flaw, confirmed_at: Timestamp, now: Timestamp) -> bool {
         let since = self.0.get(&(key, flaw)).filter(|since| *since >= confirmed_at);
         if since.is_none() {

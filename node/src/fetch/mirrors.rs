@@ -1,5 +1,5 @@
-//! From upstream: its mirrors are asked one after the other, in one order for all that the node asks for. One that has not answered after a while is
-//! not given up: the next is asked beside it, and the first useful answer counts.
+//! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. If one is slow to
+//! respond, the next is tried in parallel, and the first usable response wins.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,22 +22,22 @@ use crate::rules::{Exchange, packages, resume};
 use crate::store::{Entry, Growing, Store};
 use crate::upstream::{Answer, Request, Upstreams};
 
-/// Longest body of an error answer that is shared among those who asked.
+/// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const SMALL_BODY_MAX: usize = 64 * 1024;
 
-/// Sources that one fetch, or one download, tries; a metalink may name more.
+/// Maximum number of sources that a fetch or download tries. A metalink may list more.
 pub(super) const SOURCES_MAX: usize = 6;
 
-/// A pause in a body that is passed on may be this long, as where nothing is cached.
+/// Stall timeout for a body that may be passed through. It matches the timeout for uncached requests.
 const PASSED_STALL: Duration = Duration::from_secs(60);
 
-/// The head start of each source before the next one.
+/// How long to wait for a source before also trying the next one.
 const HEAD_START: Duration = Duration::from_secs(3);
 
-/// An answer of upstream's to a fetch.
+/// An upstream response to a fetch.
 pub(super) struct Received {
     pub(super) answer: Answer,
-    /// The earlier download of which it is the rest.
+    /// The partial download that this response continues, if any.
     pub(super) partial: Partial,
     pub(super) exchange: Exchange,
 }
@@ -45,10 +45,12 @@ pub(super) struct Received {
 type Partial = Option<Arc<Growing>>;
 
 impl Fetcher {
-    /// `survey` has the site's permission.
+    /// Tries the mirrors until one gives a usable response. `survey` holds the download lease and collects the
+    /// failures.
     pub(super) fn fetch_from_mirrors<'a>(&'a self, fetch: &'a Fetch, survey: &'a mut Survey) -> BoxFuture<'a, Fetched> {
         async move {
-            // An upstream without validators is asked for the length alone: a package of the same name and length is the same.
+            // Without validators, revalidate with a HEAD request: a package with the same name and length counts as
+            // unchanged.
             if let Some(entry) = &fetch.cached
                 && fetch.wanted.class == Class::Package
                 && !fetch.wanted.may_change()
@@ -82,14 +84,15 @@ impl Fetcher {
         .boxed()
     }
 
-    /// Does the first source have a package that has come from another one? Mirrors keep the dates.
+    /// Returns whether the first source has the same package as `entry`, which came from another mirror. The comparison
+    /// works because mirrors preserve modification times.
     pub(crate) async fn has_same(&self, fetch: &Fetch, entry: &Entry) -> bool {
         let Some((answer, length)) = self.head(fetch).await else { return false };
         let theirs = Version { fields: &answer.fields, total: Some(length), digest: None };
         entry.version().compare(theirs, false) == Comparison::Same
     }
 
-    /// Returns the first source's answer about a file, and its length.
+    /// Sends a HEAD request to the first source. Returns the response and the file's length if it succeeds.
     async fn head(&self, fetch: &Fetch) -> Option<(Answer, u64)> {
         let request = Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_fields(&self.hops));
         let answer = self.upstreams.fetch(request).await.ok()?;
@@ -97,14 +100,15 @@ impl Fetcher {
         (answer.status == StatusCode::OK && !packages::is_web_page(&answer.fields)).then_some((answer, length))
     }
 
-    /// Asks one mirror for the rest of a partial download, else whether the stored version is current, else for all of it.
+    /// Requests a file from one mirror. The request resumes a partial download or revalidates the cached version if
+    /// possible.
     pub(super) async fn fetch_from_mirror(
         &self,
         fetch: &Fetch,
         source: &Url,
         partial: Partial,
     ) -> Result<Received, Fault> {
-        // With something to fall back on nobody waits for a host that is known to be down.
+        // If a cached version can be served, do not wait for a host that is known to be down.
         if fetch.cached.is_some()
             && let Some(fault) = self.upstreams.down(source)
         {
@@ -145,14 +149,15 @@ impl Fetcher {
         if answer.status != StatusCode::NOT_MODIFIED || is_about_stored {
             return Ok(received(None, answer));
         }
-        // A 304 about another version than ours confirms nothing: asked again without conditions (RFC 9111 4.3.4).
+        // A 304 for a different version confirms nothing, so repeat the request without conditions (RFC 9111, section
+        // 4.3.4).
         Ok(received(None, send(HeaderMap::new()).await?))
     }
 
-    /// The first answer of any mirror to a request, for one client alone.
+    /// Returns the first response from any mirror that is not a server error. It is not shared with other clients.
     ///
     /// # Errors
-    /// The last mirror's, where all fail.
+    /// Returns the last error if all mirrors fail.
     pub(crate) async fn fetch_for_one(&self, fetch: &Fetch, method: &Method) -> Result<Answer, Fault> {
         self.first_response(fetch, method).await.map(|(answer, _)| answer)
     }
@@ -180,7 +185,8 @@ impl Fetcher {
 }
 
 impl Fetch {
-    /// The fields of the request to upstream. That for a package manager's file has none of the client's, but says which sites that came by.
+    /// Returns the headers for the upstream request. For repository content, they include none of the client's headers
+    /// except the record of the sites that the request has passed through.
     pub(crate) fn request_fields(&self, hops: &Hops) -> HeaderMap {
         let (mut fields, cache_control) = match self.caching {
             Caching::Repository { .. } if self.insist => (own_fields(), Some("no-cache")),
@@ -196,7 +202,7 @@ impl Fetch {
     }
 }
 
-/// Returns the remains of an earlier download of the same content, if their very version can be asked for.
+/// Returns an earlier partial download of this content, if a validator or digest makes it safe to resume.
 pub(super) async fn left_over(store: &Store, fetch: &Fetch) -> Partial {
     let (key, digest) = (fetch.key, fetch.wanted.digest());
     if fetch.cached.is_some() || !store.has_partial(&key) {
@@ -212,8 +218,8 @@ pub(super) async fn left_over(store: &Store, fetch: &Fetch) -> Partial {
     (growing.total().is_some() && is_nameable && growing.plan().digest.as_ref() == digest).then_some(growing)
 }
 
-/// Sources in the order in which they are worth trying. Those that have sent wrong bytes lately come after the others, and after them
-/// those that are remembered as down. No client waits for more than some.
+/// Returns up to `SOURCES_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes come
+/// after healthy ones, and sources that are known to be down come last.
 pub(super) fn in_order(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
     let mut sources = sources.to_vec();
     sources.sort_by_cached_key(|source| (upstreams.down(source).is_some(), upstreams.is_distrusted(source)));
@@ -221,7 +227,7 @@ pub(super) fn in_order(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
     sources
 }
 
-/// The fields of a request that is nobody's but ours.
+/// Returns the headers for a request that the node makes on its own behalf.
 pub(crate) fn own_fields() -> HeaderMap {
     let mut fields = HeaderMap::new();
     fields.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
@@ -230,8 +236,8 @@ pub(crate) fn own_fields() -> HeaderMap {
     fields
 }
 
-/// Does the answer to a request for the rest of a partial download say anything of the whole? If not, the server objects to the part, for
-/// which no client has asked: perhaps it promised more than there was.
+/// Returns whether the result of a resume request is valid for the whole file. If not, the server objects only to the
+/// range, which no client requested, perhaps because it once announced too large a length.
 fn is_about_whole(growing: &Growing, sent: &Result<Answer, Fault>) -> bool {
     match sent {
         Ok(answer) => match answer.status.as_u16() {
@@ -242,15 +248,16 @@ fn is_about_whole(growing: &Growing, sent: &Result<Answer, Fault>) -> bool {
     }
 }
 
-/// Drops the useless remains of an earlier download.
+/// Discards a partial download that cannot be resumed.
 pub(super) async fn drop_partial(growing: Arc<Growing>) {
     let _ = tasks::blocking("drop a download", move || growing.discard()).await;
 }
 
-/// Reads a short answer whole.
+/// Reads a small response into memory.
 ///
 /// # Errors
-/// It does not come whole, or is not short. Of an error the status counts, and the beginning of its text.
+/// Fails if the body of a successful response is incomplete or too long. The body of any other response is truncated
+/// instead.
 pub(crate) async fn small(mut answer: Answer) -> Result<SmallAnswer, Fault> {
     let (body, end) = answer.body.read(SMALL_BODY_MAX).await;
     if answer.status.is_success() {

@@ -1,8 +1,8 @@
-//! Brings contents here: from another node of the site, else from upstream. All who want the same at the same moment share one fetch (`Fetch`)
-//! and one download ([`Download`]). Both belong to the node: no client slows or ends them for another.
+//! Fetches content from a peer, or else from upstream. Concurrent requests for the same content share one fetch
+//! (`Fetch`) and one download ([`Download`]). The node owns both, so no client can slow or cancel them for another.
 //!
-//! Knows neither clients nor which of them has which metadata. Another version of a root than the one in use is an answer like any other
-//! (`Fetched::NextRoot`): who asked decides what becomes of it.
+//! This module does not track clients or their metadata. It returns a new version of top-level metadata as
+//! `Fetched::NextRoot`, and the caller decides when to serve it.
 
 mod ahead;
 mod answer;
@@ -64,28 +64,29 @@ pub(crate) use stored::{confirm_again, is_right, known};
 
 use shared::UNSHARED_MAX;
 
-/// Contents that are remembered as contradicted; whatever is forgotten is found out anew.
+/// Maximum number of remembered checksum mismatches. An evicted mismatch is simply detected again.
 const CONTRADICTED_MAX: usize = 4096;
 
-/// Threads for downloads that came whole with the head of their answer.
+/// Maximum number of threads that commit downloads whose whole body arrived with the response headers.
 const LANDINGS_MAX: usize = 16;
 
-/// The settings for answers.
+/// Settings for fetching and serving content.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// In `Via` and `Cache-Status`.
+    /// The node's name in the `Via` and `Cache-Status` headers.
     pub name: String,
     pub freshness: config::Freshness,
-    /// The repositories' mirrors, from which a damaged object is replaced.
+    /// The configured repositories and their mirrors, which are also used to replace damaged objects.
     pub repos: Arc<Configured>,
     /// The repositories' metadata.
     pub generations: Arc<Generations>,
-    /// Bytes a second of all copies that are made for the site; `None` is no limit.
+    /// Combined rate limit for replication, in bytes per second. `None` means unlimited.
     pub copy_rate: Option<u64>,
 }
 
 impl Options {
-    /// Returns the node's name for a URL, and what is known of it: by its repository's promise, if there is one.
+    /// Returns the canonical form of `url` and the content expected there, taking `promise` into account if it is
+    /// given.
     pub fn meant(&self, url: &Url, promise: Option<&Promise>) -> (Url, Wanted) {
         let Named { key, .. } = self.repos.resolve(url);
         let by_name = classify(&key).wanted();
@@ -93,7 +94,7 @@ impl Options {
         (key, wanted)
     }
 
-    /// Returns the sources of a content: the configured ones, then other mirrors of the same repository.
+    /// Returns `sources` followed by the other known mirrors of the same repository.
     pub(crate) fn all_sources(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
         for other in self.generations.mirrors(url) {
             if !sources.contains(&other) {
@@ -103,14 +104,14 @@ impl Options {
         sources
     }
 
-    /// The keys by one of which a root has to be signed, if it is one of a repository that has such.
+    /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
     pub(crate) fn keyring(&self, root: &Url) -> Option<&Path> {
         let keyring = self.repos.keyring(root)?;
         root::place(root).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
     }
 }
 
-/// The parts of the node that a request needs. `Fetcher`, `Snapshots` and `Proxy` have them all.
+/// The services that are needed to handle a request. `Fetcher`, `Snapshots` and `Proxy` all have access to them.
 pub struct Handles {
     pub options: Options,
     pub store: Store,
@@ -120,16 +121,16 @@ pub struct Handles {
     pub clock: Clock,
     pub downloads: Downloads,
     pub(crate) hops: Hops,
-    /// Versions that upstream has and that are not handed out yet.
+    /// Upstream versions that are not served yet.
     pub(crate) held_back: HeldBack,
-    /// Contents that repositories promise, by their keys, while upstream had something else in their place when it was asked last. The promise
-    /// may be out of date. Of each whether all sources have been asked.
+    /// Keys for which upstream's last response did not match the expected checksum, which may be outdated. The value
+    /// tells whether all sources have been tried.
     pub(crate) contradicted: Cache<KeyHash, bool>,
 }
 
 impl Handles {
     /// # Errors
-    /// The node's name cannot stand in a header field.
+    /// Fails if the node's name is not a valid header value.
     pub fn new(
         options: Options,
         store: Store,
@@ -145,17 +146,17 @@ impl Handles {
     }
 }
 
-/// See the module head. Cheap to clone.
+/// Fetches content from peers and upstream into the cache. Cheap to clone.
 #[derive(Clone)]
 pub struct Fetcher(Arc<Inner>);
 
 struct Inner {
     handles: Handles,
-    /// Keys whose answers turned out not to be for all.
+    /// Keys whose responses turned out not to be shareable between clients.
     unshared: Cache<KeyHash, ()>,
-    /// Held while such an answer is taken into the store or out of it.
+    /// Held while an RFC 9111 response is added to or removed from the cache.
     shelf: tokio::sync::Mutex<()>,
-    /// Take small files, which are complete in memory, to the disk.
+    /// Threads that write small files to disk once they are complete in memory.
     landings: Workers,
     copies: Arc<Limiter>,
 }

@@ -1,5 +1,6 @@
-//! A download from peers that have the whole object: from one, or from several while that one is slow, silent or gone. [`Sources`] decides whom
-//! to ask for what; this module asks, and writes what arrives. All of it has been checked against the object's name.
+//! Downloads an object from peers that have all of it, using several peers if the first is slow, silent or down.
+//! [`Sources`] decides which range to request from which peer; this module sends the requests and writes the bytes. All
+//! bytes have already been verified against the object ID.
 
 use std::ops::Range;
 use std::task::Poll;
@@ -20,19 +21,19 @@ use crate::cluster::transfer::{self, Trouble};
 use crate::fault::Fault;
 use crate::telemetry::Hierarchy;
 
-/// Without another usable source, the site is asked so often whether other nodes have the object by now.
+/// How often to look for more peers with the object while there are too few usable ones.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// A download from several peers.
 pub(super) struct MultiSource<'a> {
     download: &'a Download,
     sources: Sources,
-    /// The source that has been asked already, until [`Sources`] wants it asked.
+    /// The transfer that was already open at the start. It is reused if it matches the first request from [`Sources`].
     first: Option<PeerSource>,
     requests: Vec<PeerRequest>,
     origin: Instant,
     looked: Instant,
-    /// The last failure.
+    /// The most recent error, which is returned if no peer is left.
     fault: Fault,
 }
 
@@ -44,11 +45,11 @@ struct PeerRequest {
     chunks: BoxStream<'static, Result<Bytes, Fault>>,
 }
 
-/// The result of a request: bytes, or the reason why there are no more of them.
+/// The index of a request and its next chunk, error or end of stream.
 type Event = (usize, Option<Result<Bytes, Fault>>);
 
 impl<'a> MultiSource<'a> {
-    /// `first` sends what is missing already, from its beginning on.
+    /// Creates the download. `first` is an open transfer that starts at the first missing byte.
     pub(super) fn new(download: &'a Download, first: PeerSource) -> Self {
         let now = Instant::now();
         Self {
@@ -62,14 +63,15 @@ impl<'a> MultiSource<'a> {
         }
     }
 
-    /// Until nothing is missing but what side requests are fetching.
+    /// Runs until the only missing ranges are those that side requests are fetching.
     ///
     /// # Errors
-    /// No peer is left that could be asked for the rest: what the last one did. The disk does not take it, or nobody wants it.
+    /// Returns the last peer's error if no peer is left. Also fails if the disk refuses the bytes or the download is
+    /// abandoned.
     pub(super) async fn run(mut self, hasher: &Hasher) -> Result<(), Fault> {
         let mut has_begun = false;
         loop {
-            // Parts that readers far ahead wait for come by side requests.
+            // Skip the ranges that side requests are fetching for readers far ahead.
             self.download.side.lock().under_way.iter().for_each(|range| self.sources.elsewhere(range));
             self.look_for_more();
             while let Some(action) = self.sources.poll(self.now()) {
@@ -91,13 +93,13 @@ impl<'a> MultiSource<'a> {
                 event = next(&mut self.requests) => Some(event),
                 () = tokio::time::sleep_until(deadline.unwrap_or(self.origin)), if deadline.is_some() => None,
             };
-            // Each gets a turn before anybody is judged: it may be this thread that was held up.
+            // Poll every request before judging any peer as slow, because this thread itself may have been delayed.
             for _ in 0..self.requests.len() {
                 let Some(event) = next.take().or_else(|| self::next(&mut self.requests).now_or_never()) else { break };
                 self.happened(event, hasher)?;
             }
             if !std::mem::replace(&mut has_begun, true) {
-                // Somebody waits for this piece, perhaps on this very thread (`launch`).
+                // Yield to the reader that waits for the first chunk, because it may run on this thread (see `launch`).
                 tokio::task::yield_now().await;
             }
             if !self.download.worth_finishing() {
@@ -137,7 +139,7 @@ impl<'a> MultiSource<'a> {
                 let expected = self.download.expected();
                 let asked = async move {
                     let got = site.get(peer, &key, known, bytes, FIRST_BYTE).await;
-                    // A growing object could not be checked as it comes.
+                    // Accept only a complete object, because a partial one cannot be verified as it arrives.
                     let whole = got.filter(|(_, told)| told.object.is_some() && told.object == expected);
                     whole.map(|(source, _)| source).ok_or_else(|| no_use(peer))
                 };
@@ -159,12 +161,13 @@ impl<'a> MultiSource<'a> {
                 hasher.written(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
                 request.at = bytes.end;
                 self.sources.arrived(now, request.id, bytes);
-                // Those that come next get their turn.
+                // Rotate the requests so that they are polled fairly.
                 self.requests.rotate_left(index + 1);
             }
             ended => {
                 let PeerRequest { id, peer, .. } = self.requests.remove(index);
-                // When it has sent everything nothing is to be learned of it any more.
+                // If the request has delivered all its bytes, `Sources` has already dropped it and ignores the call to
+                // `failed`.
                 if let Some(Err(fault)) = ended {
                     tracing::info!(url = %self.download.plan().url, %fault, "a source failed");
                     self.download.ties.lock().peers.insert(peer);
@@ -194,7 +197,7 @@ fn chunks(source: PeerSource) -> impl Stream<Item = Result<Bytes, Fault>> {
     stream::try_unfold(source, async |mut source| Ok(source.chunk().await?.map(|chunk| (chunk, source))))
 }
 
-/// A peer that has it no more, or does not answer.
+/// Returns the error for a peer that no longer has the object or does not respond.
 fn no_use(peer: NodeId) -> Fault {
     Trouble { peer, what: transfer::What::Broken }.into()
 }
