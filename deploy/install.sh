@@ -1,8 +1,9 @@
 #!/bin/sh
-# Installs imirror as a service, or upgrades it. Arguments are those of `imirror install`, such as `--join TOKEN`. It needs systemd, and
-# leaves nothing behind when it fails. Until the last line has come, nothing happens.
+# Installs or upgrades imirror as a systemd service. Arguments such as `--join TOKEN` are passed to `imirror install`. A
+# failed installation leaves nothing behind. Nothing runs until the whole script has been downloaded.
 
-# The place of the program, and for each processor, as `uname -m` calls it, the SHA-256 of the one for it. Whoever hands this script out writes both.
+# The base URL of the binaries, and the SHA-256 of the binary for each architecture (as printed by `uname -m`). The node
+# or release script that publishes this file fills in both values.
 FROM='@FROM@'
 PROGRAMS='@PROGRAMS@'
 
@@ -19,20 +20,20 @@ main() {
   machine=$(uname -m)
   sha256=$(echo "$PROGRAMS" | sed -n "s/ $machine\$//p")
   [ -n "$sha256" ] ||
-    no "this machine is $machine, and $FROM has the program for $(echo "$PROGRAMS" | sed 's/.* //' | tr '\n' ' ')only"
-  [ "$(id -u)" = 0 ] || command -v sudo >/dev/null || no "only root can install it, and there is no sudo here: become root first"
-  # A node is on this network.
+    no "this machine is $machine, and $FROM has binaries for $(echo "$PROGRAMS" | sed 's/.* //' | tr '\n' ' ')only"
+  [ "$(id -u)" = 0 ] || command -v sudo >/dev/null || no "the installation requires root, and sudo is not available. Run this command as root."
+  # A node is on the local network, so do not download from it through a proxy.
   case $FROM in */-/program) unset http_proxy all_proxy ALL_PROXY ;; esac
   folder=$(mktemp -d) && cd "$folder" || exit
   trap 'rm -r "$folder"' EXIT
   trap 'exit 1' HUP INT TERM
   get "$FROM/imirror-$machine" imirror || no "cannot fetch $FROM/imirror-$machine"
   echo "$sha256  imirror" | sha256sum -c >/dev/null 2>&1 ||
-    no "$FROM/imirror-$machine is not the program that belongs to this script: fetch the script again"
+    no "$FROM/imirror-$machine does not match the checksum in this script. Download the script again."
   chmod u+x imirror
   why=$(./imirror --version 2>&1) || case $why in
-    *GLIBC_*) no "the program wants a newer C library than this system has. One that deploy/release builds runs with glibc 2.17, too: $why" ;;
-    *) no "the program cannot run here. If $folder is mounted noexec, set TMPDIR: $why" ;;
+    *GLIBC_*) no "the binary needs a newer C library than this system has. Binaries built by deploy/release need only glibc 2.17. Details: $why" ;;
+    *) no "the binary cannot run on this machine. If $folder is mounted noexec, set TMPDIR to another directory. Details: $why" ;;
   esac
   set -- ./imirror install --from "$FROM" "$@"
   if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi

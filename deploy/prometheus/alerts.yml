@@ -1,4 +1,4 @@
-# Alert rules for imirror; load them with `rule_files` and scrape /-/metrics of every node. Each says what to do.
+# Alert rules for imirror. Load them with `rule_files`, and scrape /-/metrics on every node.
 groups:
   - name: imirror
     rules:
@@ -8,16 +8,16 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The node {{ $labels.instance }} does not answer"
-          description: "The other nodes serve its clients if these have a list of nodes. Look at `systemctl status imirror` there."
+          summary: "The node {{ $labels.instance }}  is not responding"
+          description: "Clients that know other nodes use those instead. Run `systemctl status imirror` on the node."
       - alert: ImirrorDegraded
         expr: imirror_degraded > 0
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} serves but does not store"
-          description: "Its disk is full or fails; `imirror status` there says which."
+          summary: "{{ $labels.instance }} is serving requests but cannot cache files"
+          description: "The disk is full or failing. Run `imirror status` on the node for details."
       - alert: ImirrorUpstreamUnreachable
         expr: imirror_upstreams_unreachable > 0
         for: 15m
@@ -25,22 +25,22 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} upstreams of {{ $labels.instance }} are unreachable"
-          description: "What is stored is served unconfirmed, the rest fails. `imirror status` there names them."
+          description: "Cached files are served without revalidation, and other requests fail. Run `imirror status` on the node to list the servers."
       - alert: ImirrorSiteSplit
         expr: imirror_site_nodes < scalar(max(imirror_site_nodes))
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} sees {{ $value }} nodes, others see more"
-          description: "UDP between the nodes is cut. `imirror doctor` there says what is in the way. Nodes of several sites need rules of their own."
+          summary: "{{ $labels.instance }} sees {{ $value }} nodes, but other nodes see more"
+          description: "UDP traffic between the nodes is blocked. Run `imirror doctor` on the node. If you monitor several sites, use a separate rule for each."
       - alert: ImirrorWrongBytes
         expr: increase(imirror_faults_total{cause=~"wrong-digest|corrupt"}[1h]) > 0
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} was given or held wrong bytes ({{ $labels.cause }})"
-          description: "No client got them. `corrupt` again and again is a failing disk; `wrong-digest` a broken mirror or one that changes just now."
+          summary: "{{ $labels.instance }} detected corrupt data ({{ $labels.cause }})"
+          description: "The data was not served to clients. Repeated `corrupt` errors indicate a failing disk. `wrong-digest` indicates a mirror that is broken or being updated."
       - alert: ImirrorStoreTooSmall
         expr: >
           rate(imirror_evicted_bytes_total[1d])
@@ -50,20 +50,20 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "The store of {{ $labels.instance }} drops half of what it fetches"
-          description: "Give it more room with `cache_size`, or add a node."
+          summary: "{{ $labels.instance }} evicts half as much data as it downloads"
+          description: "The cache is too small. Increase `cache_size`, or add a node."
       - alert: ImirrorStrangers
         expr: increase(imirror_handshakes_refused_total[1h]) > 20
         labels:
           severity: warning
         annotations:
-          summary: "Nodes of another site knock at {{ $labels.instance }}"
-          description: "A machine has another token than this site, or somebody tries to get in."
+          summary: "{{ $labels.instance }} is refusing connections from unknown nodes"
+          description: "A node has the wrong site token, or someone is attempting unauthorised access."
       - alert: ImirrorFilesRunOut
         expr: process_open_fds > 0.9 * process_max_fds and on (instance, job) imirror_info
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has nearly as many open files as it may have"
-          description: "Raise the limit, LimitNOFILE of its unit."
+          summary: "{{ $labels.instance }} is close to its open file limit"
+          description: "Increase LimitNOFILE in the systemd unit."

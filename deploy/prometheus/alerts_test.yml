@@ -1,4 +1,4 @@
-# What the rules do; `promtool test rules` reads it.
+# Tests for the alert rules. Run them with `promtool test rules`.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
@@ -29,26 +29,26 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: imirror, instance: lab1}
             exp_annotations:
-              summary: "The node lab1 does not answer"
-              description: "The other nodes serve its clients if these have a list of nodes. Look at `systemctl status imirror` there."
+              summary: "The node lab1  is not responding"
+              description: "Clients that know other nodes use those instead. Run `systemctl status imirror` on the node."
       - alertname: ImirrorDegraded
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: critical, job: imirror, instance: lab2}
             exp_annotations:
-              summary: "lab2 serves but does not store"
-              description: "Its disk is full or fails; `imirror status` there says which."
+              summary: "lab2 is serving requests but cannot cache files"
+              description: "The disk is full or failing. Run `imirror status` on the node for details."
       - alertname: ImirrorSiteSplit
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: imirror, instance: lab3}
             exp_annotations:
-              summary: "lab3 sees 1 nodes, others see more"
-              description: "UDP between the nodes is cut. `imirror doctor` there says what is in the way. Nodes of several sites need rules of their own."
+              summary: "lab3 sees 1 nodes, but other nodes see more"
+              description: "UDP traffic between the nodes is blocked. Run `imirror doctor` on the node. If you monitor several sites, use a separate rule for each."
       - alertname: ImirrorWrongBytes
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: imirror, instance: lab2, cause: corrupt}
             exp_annotations:
-              summary: "lab2 was given or held wrong bytes (corrupt)"
-              description: "No client got them. `corrupt` again and again is a failing disk; `wrong-digest` a broken mirror or one that changes just now."
+              summary: "lab2 detected corrupt data (corrupt)"
+              description: "The data was not served to clients. Repeated `corrupt` errors indicate a failing disk. `wrong-digest` indicates a mirror that is broken or being updated."

@@ -1,4 +1,4 @@
-# Built by deploy/packages, which makes the tree of files and says where it is.
+# deploy/packages builds this spec. It prepares the file tree and passes in its path.
 %global debug_package %{nil}
 %global _build_id_links none
 %global __os_install_post %{nil}
@@ -6,19 +6,19 @@
 Name: imirror
 Version: %{imirror_version}
 Release: 1
-Summary: Ordinary machines act as one mirror of Linux packages
+Summary: LAN cache for Linux packages
 License: MIT OR Apache-2.0
 URL: https://example.org/imirror
-# One that makes the user; which is there differs between distributions.
+# Either tool can create the service user. Which one is available depends on the distribution.
 Requires: (systemd or shadow-utils or shadow)
 Recommends: ca-certificates
 Recommends: (gnupg2 or sequoia-sqv)
 
 %description
-A node is a caching proxy and mirror for apt, dnf, zypper, pacman and apk and
-needs no configuration. Nodes of one site find each other and share what they
-have: a package crosses the uplink once, after that every client gets it from
-the LAN, whichever mirror it asked for, and while the uplink is slow or down.
+imirror is a caching proxy and mirror for apt, dnf, zypper, pacman and apk that
+needs no configuration. Nodes discover each other and share their caches, so
+each package is downloaded only once, whichever mirror a client uses. Cached
+packages remain available while the internet connection is slow or down.
 
 %install
 cp -a %{imirror_tree}/. %{buildroot}
@@ -34,14 +34,14 @@ if [ -x /usr/bin/systemd-tmpfiles ]; then
 else
     install -d -m 0750 -o imirror -g imirror /var/lib/imirror /var/cache/imirror
 fi
-# A node that root has tried by hand has left files of root's there.
+# If root has run a node manually, these directories contain files that the service cannot write.
 chown -Rh imirror:imirror /var/lib/imirror /var/cache/imirror
 if [ -d /run/systemd/system ]; then
     /usr/lib/systemd/systemd-sysctl 10-imirror.conf || :
     systemctl daemon-reload || :
 fi
 if [ "$1" -eq 1 ] && [ -x /usr/bin/systemctl ]; then
-    # Whether it is started is for the distribution's presets to say, as everywhere here.
+    # As is usual for RPM packages, the distribution's presets decide whether the service is enabled.
     systemctl --no-reload preset imirror.service || :
 fi
 

@@ -212,8 +212,8 @@ fn a_node_that_is_alone_says_which_site_is_beside_it() {
     newcomer.run();
     let neighbours = |node: &Node| node.status()["site"]["neighbours"].as_array().map_or(0, Vec::len);
     newcomer.wait_for(|| neighbours(&newcomer) == 2);
-    let found = "another site is here (lab1 and 1 more)";
-    let both = format!("{found}. To join it: `imirror site show` there");
+    let found = "another site was found (lab1 and 1 more)";
+    let both = format!("{found}. To join it, run `imirror site show` there");
     assert!(said(&newcomer, "nodes").contains(&both), "{}", said(&newcomer, "nodes"));
     assert!(said(&newcomer, "status").contains(found), "{}", said(&newcomer, "status"));
     assert!(examined(&newcomer).contains(&both), "{}", examined(&newcomer));

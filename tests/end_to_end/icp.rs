@@ -127,7 +127,10 @@ fn what_is_no_question_of_icp_is_counted_and_not_answered() {
     let taken = Node::new(addresses(1)[0], &[], &format!("[icp]\nlisten = \"{}\"\n", icp_addresses[0]));
     let ended = taken.command(&["run"]).output().unwrap();
     let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(!ended.status.success() && said.contains(&format!("cannot answer ICP at {}", icp_addresses[0])), "{said}");
+    assert!(
+        !ended.status.success() && said.contains(&format!("cannot listen for ICP on {}", icp_addresses[0])),
+        "{said}"
+    );
     assert!(said.contains("icp_port") && said.contains("[icp] listen"), "{said}");
 }
 

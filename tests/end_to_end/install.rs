@@ -89,8 +89,12 @@ fn a_line_that_does_not_fit_the_machine_says_so() {
     let script = machine.shell(&format!("curl -fsS http://{}/-/program/install", trial.first.address()));
     std::fs::write(machine.shared().join("script"), &script).unwrap();
     machine.shell("rm -f /usr/bin/sudo");
-    refused(machine, "setpriv --reuid 65534 --clear-groups sh script", "only root can install it");
-    refused(machine, &line.replace(&sha256(script.as_bytes()), &"0".repeat(64)), "a new one from imirror site show");
+    refused(machine, "setpriv --reuid 65534 --clear-groups sh script", "the installation requires root");
+    refused(
+        machine,
+        &line.replace(&sha256(script.as_bytes()), &"0".repeat(64)),
+        "a new command from imirror site show",
+    );
 
     // A program that was linked with a newer C library than there is, from a server that has put another one in its place before.
     let newer = Command::new("sed").arg("s/GLIBC_2\\.34/GLIBC_9.99/g").arg(program()).output().unwrap().stdout;
@@ -99,7 +103,7 @@ fn a_line_that_does_not_fit_the_machine_says_so() {
     trial.origin.put(&path, Page::new(newer.clone()));
     let digest = sha256(&std::fs::read(program()).unwrap());
     for (script, words) in
-        [(&script, "fetch the script again"), (&script.replace(&digest, &sha256(&newer)), "wants a newer C library")]
+        [(&script, "Download the script again"), (&script.replace(&digest, &sha256(&newer)), "needs a newer C library")]
     {
         std::fs::write(machine.shared().join("script"), script).unwrap();
         refused(machine, "sh script", words);
@@ -149,7 +153,7 @@ fn the_service_goes_on_with_the_node_that_was_tried() {
     for verb in ["status", "site show", &format!("join {token}")] {
         let ran = machine.command(&format!("SUDO_USER=ann ./imirror {verb}")).output().unwrap();
         let said = String::from_utf8_lossy(&ran.stderr);
-        assert!(!ran.status.success() && said.contains("a node of the user ann runs here"), "{verb}: {said}");
+        assert!(!ran.status.success() && said.contains("running as user ann"), "{verb}: {said}");
     }
     // There is nobody to ask: the line to type is said.
     let ran = machine.command("SUDO_USER=ann setsid --wait ./imirror install").output().unwrap();
@@ -163,7 +167,7 @@ fn the_service_goes_on_with_the_node_that_was_tried() {
     assert_eq!(machine.shell("find /srv/ann/.local/state/imirror /srv/ann/.cache/imirror ! -user ann"), "");
 
     let mut terminal = Terminal::start(&machine.command("SUDO_USER=ann ./imirror install"), 120, 40);
-    terminal.wait_for("Should the service go on with its store and site? [Y/n]");
+    terminal.wait_for("Should the service take over its cache and site? [Y/n]");
     terminal.press("\r");
     assert_eq!(terminal.ended(), Some(0), "{}", terminal.text());
     is_the_same(&tried);
@@ -213,7 +217,7 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
         trial.fetch();
         // The same on a system that has neither curl nor tools for users.
         let removed = machine.shell("rm -f /usr/bin/curl /usr/sbin/userdel; imirror uninstall");
-        assert!(removed.starts_with("imirror is removed. Its user is left"), "{removed}");
+        assert!(removed.starts_with("imirror was removed. The user `imirror` remains"), "{removed}");
         machine.shell("ln -sf $(command -v busybox) /usr/bin/wget");
         is_node(&line.replace("curl -fsS", "wget -qO-"));
     }
@@ -235,7 +239,7 @@ fn a_machine_that_cannot_be_a_node_is_left_as_it_is() {
     let machine = &Machine::start(lan.host(0), "second");
     std::fs::copy(program(), machine.shared().join("imirror")).unwrap();
     let install = "./imirror install";
-    refused(machine, "unshare --mount sh -c 'mount -t tmpfs tmpfs /run; ./imirror install'", "systemd does not run");
+    refused(machine, "unshare --mount sh -c 'mount -t tmpfs tmpfs /run; ./imirror install'", "systemd is not running");
     let image = "unshare --mount sh -c 'mount --bind /usr /usr; mount -o remount,bind,ro /usr; ./imirror install'";
     refused(machine, image, "/usr is read-only");
     refused(machine, "echo im2 | ./imirror install --join -", "imirror site show");
@@ -252,5 +256,5 @@ fn a_machine_that_cannot_be_a_node_is_left_as_it_is() {
          mkdir -p /etc/systemd/system/imirror.service.d
          printf '[Service]\nExecStartPre=/bin/false\n' > /etc/systemd/system/imirror.service.d/no.conf",
     );
-    refused(machine, install, "does not start");
+    refused(machine, install, "failed to start");
 }

@@ -158,7 +158,7 @@ fn a_node_that_is_there_before_its_network_tells_its_address_later() {
     node.wait_for_words("This machine has no network yet");
     lan.shell("ip -n h1 addr add 10.77.0.9/24 dev eth0", &[]);
     node.wait_for_words("curl -fsS --connect-timeout 5 http://10.77.0.9:3142/-/setup");
-    assert!(!node.log().contains("are refused"), "{}", node.log());
+    assert!(!node.log().contains("will be refused"), "{}", node.log());
 }
 
 #[test]
@@ -168,5 +168,5 @@ fn a_node_on_a_network_that_leads_nowhere_names_its_address() {
     let mut node = Node::on(lan.host(0), "lab1", "");
     node.run();
     node.wait_for_words("curl -fsS --connect-timeout 5 http://10.77.0.1:3142/-/setup");
-    assert!(!node.log().contains("are refused"), "{}", node.log());
+    assert!(!node.log().contains("will be refused"), "{}", node.log());
 }

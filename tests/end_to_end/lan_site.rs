@@ -94,7 +94,8 @@ fn a_machine_beyond_a_router_joins_by_the_line_that_a_node_prints() {
     lan.shell(multicast, &[]);
     let first = start(&lan, 0, TOKEN, "");
     let shown = String::from_utf8(first.command(&["site", "show"]).output().unwrap().stdout).unwrap();
-    let line = shown.lines().find_map(|line| line.strip_prefix("Another machine joins by: imirror ")).unwrap();
+    let line =
+        shown.lines().find_map(|line| line.strip_prefix("To add another machine, run this on it: imirror ")).unwrap();
     let mut second = Node::on(lan.host(1), "lab2", "");
     let joined = second.command(&line.split(' ').collect::<Vec<_>>()).output().unwrap();
     assert!(joined.status.success(), "{joined:?}");

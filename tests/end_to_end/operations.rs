@@ -259,7 +259,7 @@ fn doctor_has_advice_for_a_server_that_does_not_answer_and_none_for_a_mistyped_o
 fn clients_are_listed_and_one_that_is_refused_with_the_line_that_permits_it() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    assert!(said(&node, &["clients"]).contains("no client has got anything here yet"));
+    assert!(said(&node, &["clients"]).contains("No clients have used this node yet"));
     origin.put("/p_1.deb", Page::new(content(1, 2048)));
     (0..2).for_each(|_| assert_eq!(node.get(&origin.url("/p_1.deb")).status, 200));
     node.wait_for(|| said(&node, &["clients"]).contains("2         4.0 KiB   2.0 KiB  lab1"));
@@ -287,31 +287,32 @@ fn why_says_where_a_file_is_where_it_came_from_and_what_went_wrong() {
     for name in ["vlc", "vlc:amd64", "vlc_3.0.21-1_amd64.deb", &url, url.trim_start_matches("http://")] {
         let why = said(&nodes[0], &["why", name]);
         assert!(why.starts_with(&format!("{url}\n")), "{name}: {why}");
-        for part in ["2.9 KiB, stored", "came from     127.0.0.1", "for 127.0.0.1: from upstream", "from this node"] {
+        for part in
+            ["2.9 KiB, cached", "came from     127.0.0.1", "for 127.0.0.1: downloaded from upstream", "from this node"]
+        {
             assert!(why.contains(part), "{part}: {why}");
         }
     }
     // Another node would get it from there.
-    nodes[1].wait_for(|| said(&nodes[1], &["lookup", &url]).contains("would be  get it from lab1"));
-    assert!(said(&nodes[1], &["why", &url]).contains("elsewhere     lab1"), "{}", said(&nodes[1], &["why", &url]));
+    nodes[1].wait_for(|| said(&nodes[1], &["lookup", &url]).contains("next time get it from lab1"));
+    assert!(said(&nodes[1], &["why", &url]).contains("other nodes   lab1"), "{}", said(&nodes[1], &["why", &url]));
     // By its name it is found from there, too, with the clients of the node that has it.
     let why = said(&nodes[1], &["why", "vlc"]);
-    for part in
-        [&url, "elsewhere     lab1", "for 127.0.0.1: from upstream", "from lab1, when upstream had confirmed it"]
+    for part in [&url, "other nodes   lab1", "for 127.0.0.1: downloaded from upstream", "from lab1 after revalidation"]
     {
         assert!(why.contains(part), "{part}: {why}");
     }
     assert_eq!(nodes[0].get(&origin.url("/pool/none_1_all.deb")).status, 404);
     let why = said(&nodes[0], &["why", "none"]);
-    assert!(why.contains("upstream has none (status 404)") && !why.contains("came from"), "{why}");
+    assert!(why.contains("not found upstream (status 404)") && !why.contains("came from"), "{why}");
     // A body that nobody vouches for is passed on and not stored.
     origin.put("/pool/private_1_all.deb", Page::new(content(2, 500)).saying("Cache-Control: private"));
     assert_eq!(nodes[0].get(&origin.url("/pool/private_1_all.deb")).status, 200);
     let why = said(&nodes[0], &["why", "private"]);
-    assert!(why.contains("not stored") && why.contains("the log says"), "{why}");
+    assert!(why.contains("not cached") && why.contains("\n  log  "), "{why}");
     let nothing = nodes[0].command(&["why", "vcl"]).output().unwrap();
     assert!(
-        nothing.status.code() == Some(1) && nothing.stdout.starts_with(b"no client has asked for vcl"),
+        nothing.status.code() == Some(1) && nothing.stdout.starts_with(b"No client has requested vcl"),
         "{nothing:?}"
     );
     assert!(said(&nodes[0], &["why", "“vlc”"]).contains("curly quotes"));
@@ -320,7 +321,7 @@ fn why_says_where_a_file_is_where_it_came_from_and_what_went_wrong() {
     origin.set_down(true);
     assert!(nodes[0].get(&origin.url("/pool/lost_1_all.deb")).status >= 500);
     let why = said(&nodes[0], &["why", "lost"]);
-    assert!(why.contains("failed") && why.contains("the log says"), "{why}");
+    assert!(why.contains("failed") && why.contains("\n  log  "), "{why}");
 }
 
 #[test]
@@ -335,10 +336,10 @@ fn a_node_that_was_started_by_hand_joins_when_it_is_started_again() {
     // However often it is typed.
     for _ in 0..2 {
         let told = said(&second, &["join", token]);
-        assert!(told.contains("when the node restarts: end it (Ctrl-C) and start it again"), "{told}");
+        assert!(told.contains("when the node restarts: stop it with Ctrl-C and start it again"), "{told}");
     }
     second.stop();
     second.run();
-    assert!(said(&second, &["join", token]).contains("was part of site"));
+    assert!(said(&second, &["join", token]).contains("is already part of site"));
     assert_eq!(second.status()["site"]["id"], shown["id"]);
 }

@@ -145,7 +145,7 @@ fn in_a_browser_the_page_is_live_and_asks_only_its_node() {
     origin.release();
     assert_eq!(download.read(4_500_000).len(), 4_500_000);
     browser.wait_for("document.querySelector('#downloads').hidden");
-    browser.wait_for("/Objects here\\n2\\n/.test(document.querySelector('#figures').innerText)");
+    browser.wait_for("/Objects on this node\\n2\\n/.test(document.querySelector('#figures').innerText)");
     for span in ["days", "month", "hour"] {
         let drawn = "document.querySelector('#plot canvas')";
         browser.eval(&format!("window.before = {drawn}; document.querySelector('[data-span={span}]').click()"));
@@ -165,7 +165,7 @@ fn in_a_browser_the_page_is_live_and_asks_only_its_node() {
     assert!(browser.requests().len() >= 6);
     // It says so when there is nobody any more, and goes on when there is.
     node.stop();
-    browser.wait_for("document.querySelector('#live').textContent.startsWith('Not connected')");
+    browser.wait_for("document.querySelector('#live').textContent.startsWith('Disconnected')");
     node.run();
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
     // Earlier counts are there.
@@ -208,7 +208,7 @@ fn any_node_shows_the_whole_site() {
     for node in &nodes {
         browser.open(&format!("http://{}/-/", node.address()));
         browser.wait_for("document.querySelectorAll('#nodes tbody .alive').length === 3");
-        browser.wait_for("/Stored in the site\\n.*\\n[1-9]\\d* objects on 3 nodes/.test(document.querySelector('#figures').innerText)");
+        browser.wait_for("/Cached in the site\\n.*\\n[1-9]\\d* objects on 3 nodes/.test(document.querySelector('#figures').innerText)");
         let others = browser.eval("[...document.querySelectorAll('#nodes a')].map((link) => link.href).sort()");
         let mut expected: Vec<String> = nodes.iter().map(|node| format!("http://{}/-/", node.address())).collect();
         expected.retain(|url| !url.contains(&node.address()));

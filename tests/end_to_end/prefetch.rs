@@ -378,12 +378,12 @@ fn switched_off_it_fetches_nothing_but_when_it_is_called() {
     assert_eq!((origin.sent("vlc_2_amd64.deb"), origin.sent("mc_1_amd64.deb")), (0, 0));
     let status = prefetch(&node, &["status"]).1;
     assert!(
-        status.starts_with("off: 0 of 0 packages here, 0 B of 0 B\n") && status.contains("enabled = true"),
+        status.starts_with("off: 0 of 0 packages cached, 0 B of 0 B\n") && status.contains("enabled = true"),
         "{status}"
     );
 
     let (code, text) = prefetch(&node, &["run"]);
-    assert!(code == 0 && text.contains("off: 2 of 2 packages here, 4.9 KiB of 4.9 KiB\n"), "{text}");
+    assert!(code == 0 && text.contains("off: 2 of 2 packages cached, 4.9 KiB of 4.9 KiB\n"), "{text}");
     assert_eq!((origin.sent("vlc_2_amd64.deb"), origin.sent("mc_1_amd64.deb")), (2000, 3000));
     let (code, list) = prefetch(&node, &["list", "--json"]);
     let list: serde_json::Value = serde_json::from_str(&list).unwrap();
@@ -406,13 +406,15 @@ fn what_a_client_has_kept_is_imported_once_it_is_checked() {
     put("lock", b"");
     let dir = folder.path().to_str().unwrap();
     let (code, text) = prefetch(&node, &["import", dir]);
-    assert!(code == 0 && text.contains("5 files: 0 imported (0 B), 0 here already, 5 that no"), "{text}");
+    assert!(code == 0 && text.contains("5 files: 0 imported (0 B), 0 already cached, 5 not listed"), "{text}");
 
     update(&node, &origin);
     get(&node, &origin, "mc", 1);
     let (code, text) = prefetch(&node, &["import", dir]);
     assert!(
-        text.contains("5 files: 1 imported (195.3 KiB), 1 here already, 2 that no repository in use names, 1 refused"),
+        text.contains(
+            "5 files: 1 imported (195.3 KiB), 1 already cached, 2 not listed in any known repository, 1 rejected"
+        ),
         "{text}"
     );
     assert!(code == 4 && text.contains("bad_1_amd64.deb: it is not what"), "{text}");

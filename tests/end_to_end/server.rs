@@ -179,7 +179,7 @@ fn clients_that_are_not_permitted_are_told() {
     assert_eq!(answer.status, 403);
     assert!(text.contains("127.0.0.1") && text.contains("[clients] allow"), "{text}");
     node.stop();
-    assert!(node.log().contains("are refused until `[clients] allow` has their network"), "{}", node.log());
+    assert!(node.log().contains("will be refused. To serve them, add"), "{}", node.log());
 }
 
 #[test]

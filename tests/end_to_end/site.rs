@@ -435,7 +435,7 @@ fn what_is_purged_is_forgotten_at_all_nodes_and_by_one_that_was_away() {
     let said = site[0].command(&["purge", &url]).output().unwrap();
     assert_eq!(
         String::from_utf8_lossy(&said.stdout),
-        "no node has this URL; --repo forgets everything that begins with it\n"
+        "No node has cached this URL. To purge every URL with this prefix, add --repo.\n"
     );
     // One that was away comes back with its copy, and is told before anybody takes it for the truth.
     origin.put(RPM, Page::new(content(3, 300_000)));

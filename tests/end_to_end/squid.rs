@@ -449,7 +449,7 @@ fn the_file_is_kept_up_to_date_and_squid_reads_it() {
     // The node that is asked ends: what it said last stays, and Squid finds its way.
     let before = std::fs::read_to_string(&file).unwrap();
     site[0].kill();
-    squid.wait_for("a complaint", || std::fs::read_to_string(&log).unwrap().contains("stays as it is"));
+    squid.wait_for("a complaint", || std::fs::read_to_string(&log).unwrap().contains("was left unchanged"));
     assert!(watching.0.try_wait().unwrap().is_none());
     assert_eq!(std::fs::read_to_string(&file).unwrap(), before);
     assert_eq!(fetched(&squid, &origin, 40), "HIER_DIRECT/127.0.0.1");

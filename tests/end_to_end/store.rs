@@ -72,7 +72,7 @@ fn a_lost_index_is_rebuilt_from_the_folder() {
         assert_eq!(node.get(&origin.url(&format!("/p{i}_1.deb"))).body, content(i, 10_000));
     }
     assert_eq!(origin.sent(".deb"), 20 * 10_000);
-    node.wait_for(|| node.status()["errors"].to_string().contains("the index could not be used"));
+    node.wait_for(|| node.status()["errors"].to_string().contains("the cache index was unusable"));
     let metrics = node.ask("GET", "/-/metrics", &node.address(), &[]);
     assert!(String::from_utf8(metrics.body).unwrap().contains("imirror_faults_total{cause=\"disk\"} 1\n"));
 }
@@ -145,7 +145,7 @@ fn two_nodes_never_share_a_folder_and_wrong_settings_are_named() {
     let mut third = node.command(&["run"]);
     third.env("IMIRROR_LISTEN", "127.0.0.1:0").env("IMIRROR_CACHE_DIR", other);
     let text = String::from_utf8(third.output().unwrap().stderr).unwrap();
-    assert!(text.contains("another imirror uses the state folder"), "{text}");
+    assert!(text.contains("another imirror is using the state directory"), "{text}");
     assert_eq!(node.status()["node"]["name"], "lab1", "the control socket is still the first one's");
     let taken = node.command(&["run"]).output().unwrap();
     let text = String::from_utf8(taken.stderr).unwrap();
@@ -172,5 +172,5 @@ fn root_is_told_that_the_folder_belongs_to_the_service() {
     std::os::unix::fs::chown(node.dir().join("cache"), Some(12345), None).unwrap();
     node.run();
     let said = node.log();
-    assert!(said.contains("belongs to the user 12345") && said.contains("systemctl start imirror"), "{said}");
+    assert!(said.contains("belongs to user 12345") && said.contains("systemctl start imirror"), "{said}");
 }

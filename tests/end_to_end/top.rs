@@ -35,8 +35,8 @@ fn it_is_live_and_leaves_the_terminal_as_it_was() {
     top.wait_for("[Popular 1]");
     // It stays when the node goes, and goes on when it comes.
     node.stop();
-    top.wait_for("NO ANSWER");
-    top.wait_for("no node is running here");
+    top.wait_for("NO RESPONSE");
+    top.wait_for("no node is running on this machine");
     // Known values stay.
     top.wait_for("vlc");
     node.run();
@@ -69,7 +69,7 @@ fn a_signal_ends_it_and_leaves_the_terminal_as_it_was() {
 fn it_waits_for_a_node_and_has_no_colours_where_none_are_wanted() {
     let mut node = Node::new(free_port(), &[], "").with_variable("NO_COLOR", "1").with_variable("LC_ALL", "C");
     let mut top = Terminal::start(&node.command(&["top"]), 80, 24);
-    top.wait_for("NO ANSWER");
+    top.wait_for("NO RESPONSE");
     node.run();
     top.wait_for("[Nodes 1]");
     // Ctrl-C is a key here.
@@ -84,5 +84,5 @@ fn it_says_why_it_draws_into_no_file() {
     let ran = node.command(&["top"]).output().unwrap();
     let text = String::from_utf8(ran.stderr).unwrap();
     assert!(ran.status.code() == Some(2) && ran.stdout.is_empty(), "{text}");
-    assert!(text.contains("standard output is none") && text.contains("imirror status"), "{text}");
+    assert!(text.contains("needs a terminal") && text.contains("imirror status"), "{text}");
 }

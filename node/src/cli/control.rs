@@ -28,26 +28,28 @@ impl NotRunning {
         let Self { socket, error } = self;
         if error.kind() == ErrorKind::PermissionDenied {
             return format!(
-                "this user may not ask the node at {socket} ({error}); ask as root, or as the user that runs it"
+                "this user has no access to the control socket {socket} ({error}). Run this command as root or as \
+                 the user that runs the node."
             );
         }
         if let Some(user) = user {
-            return format!("a node of the user {user} runs here, and none of root: ask it as {user}, without sudo");
+            return format!("the node is running as user {user}. Run this command as {user}, without sudo.");
         }
         if service_runs && socket != OF_THE_SERVICE {
             return format!(
-                "imirror runs as a system service here: ask it with sudo. No node of your own is running ({socket}: {error})"
+                "imirror is installed as a system service. Run this command with sudo. No node is running under \
+                 your own account ({socket}: {error})."
             );
         }
         if has_service {
             return format!(
-                "no node is running here ({socket}: {error}): `systemctl start imirror` starts the service, and \
-                 `journalctl -u imirror` says why it has stopped"
+                "no node is running on this machine ({socket}: {error}). Start the service with `systemctl start \
+                 imirror`, or run `journalctl -u imirror` to see why it stopped."
             );
         }
         format!(
-            "no node is running here ({socket}: {error}); start one with `imirror run`, or say which with --config FILE \
-             or IMIRROR_SOCKET"
+            "no node is running on this machine ({socket}: {error}). Start one with `imirror run`, or select \
+             another node with --config FILE or IMIRROR_SOCKET."
         )
     }
 }
@@ -66,25 +68,25 @@ pub(super) fn ask(socket: &Path, method: &str, path: &str) -> anyhow::Result<Val
 pub(super) fn ask_within(socket: &Path, method: &str, path: &str, patience: Option<Duration>) -> anyhow::Result<Value> {
     let not_running = |error| NotRunning { socket: socket.display().to_string(), error };
     let mut stream = UnixStream::connect(socket).map_err(not_running)?;
-    stream.set_read_timeout(patience).context("cannot wait for the node")?;
-    stream.set_write_timeout(patience).context("cannot wait for the node")?;
+    stream.set_read_timeout(patience).context("cannot set a timeout on the control socket")?;
+    stream.set_write_timeout(patience).context("cannot set a timeout on the control socket")?;
     let request = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).map_err(no_answer)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).map_err(no_answer)?;
     let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").context("the node gave no proper answer")?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("the node sent an invalid response")?;
     let status = head.split(' ').nth(1).unwrap_or_default();
     if status != "200" {
-        bail!("the node says: {}", body.trim());
+        bail!("the node reported an error: {}", body.trim());
     }
-    serde_json::from_str(body).context("the node gave no proper answer")
+    serde_json::from_str(body).context("the node sent an invalid response")
 }
 
 fn no_answer(error: io::Error) -> anyhow::Error {
     match error.kind() {
-        ErrorKind::WouldBlock | ErrorKind::TimedOut => anyhow!("the node runs and does not answer"),
-        _ => anyhow!("the node hung up: {error}"),
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => anyhow!("the node is running but does not respond"),
+        _ => anyhow!("the node closed the connection: {error}"),
     }
 }
 

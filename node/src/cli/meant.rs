@@ -7,34 +7,44 @@ use clap::error::{ContextKind, ContextValue};
 const HABITS: [(&[&str], &str); 12] = [
     (
         &["upgrade", "update", "self-update"],
-        "repeat the line that installed it, or install the newer package: both keep settings, identity and store",
+        "to upgrade, run the install command again or install a newer package; both keep the configuration, identity and cache",
     ),
-    (&["start", "enable"], "`systemctl start imirror` starts the service, `imirror run` a node in the foreground"),
+    (
+        &["start", "enable"],
+        "`systemctl start imirror` starts the service, and `imirror run` starts a node in the foreground",
+    ),
     (
         &["stop", "quit", "shutdown", "disable"],
-        "`systemctl stop imirror` stops the service, Ctrl-C a node in the foreground; `imirror drain` first gives other nodes what only this one has",
+        "`systemctl stop imirror` stops the service, and Ctrl-C stops a node in the foreground; run `imirror \
+         drain` first to copy its files to other nodes",
     ),
     (
         &["restart", "reload"],
-        "`systemctl restart imirror` restarts the service, `systemctl reload imirror` reopens its log",
+        "`systemctl restart imirror` restarts the service, and `systemctl reload imirror` reopens its log",
     ),
-    (&["log", "logs", "journal"], "`journalctl -u imirror` shows the log, `imirror why NAME` what became of a package"),
+    (
+        &["log", "logs", "journal"],
+        "`journalctl -u imirror` shows the log, and `imirror why NAME` explains how a package was served",
+    ),
     (&["peer", "peers", "node", "members", "cluster"], "`imirror nodes` shows the nodes of the site"),
     (
         &["list", "ls", "search", "find"],
-        "`imirror why NAME` says who has a package, `imirror status` what this node holds",
+        "`imirror why NAME` shows which nodes have a package, and `imirror status` summarises the cache",
     ),
     (
         &["clean", "clear", "flush", "delete"],
-        "`imirror purge URL` forgets a file, `imirror purge --repo URL` all below it",
+        "`imirror purge URL` removes a file from the cache, and `imirror purge --repo URL` removes everything under a URL",
     ),
-    (&["remove"], "`imirror purge URL` forgets a file, `imirror uninstall` removes the service"),
+    (&["remove"], "`imirror purge URL` removes a file from the cache, and `imirror uninstall` removes the service"),
     (
         &["setup", "set-up"],
-        "`curl -fsS --connect-timeout 5 http://NODE:3142/-/setup | sudo sh` sets up a client, `imirror install` a node",
+        "`curl -fsS --connect-timeout 5 http://NODE:3142/-/setup | sudo sh` sets up a client, and `imirror install` installs a node",
     ),
-    (&["version", "about"], "`imirror status` shows the version of the node, the option -V that of this program"),
-    (&["info", "show", "stats"], "`imirror status` shows what the node holds and does"),
+    (
+        &["version", "about"],
+        "`imirror status` shows the version of the running node, and the option -V shows the version of this binary",
+    ),
+    (&["info", "show", "stats"], "`imirror status` shows cache usage, hit rates and current problems"),
 ];
 
 /// Typographic quotes, as pasted from word processors and web pages. Shells and TOML do not treat them as quotes.
@@ -57,7 +67,7 @@ pub(super) fn explained(mut error: clap::Error) -> clap::Error {
 /// Returns a hint to print after an error if one of the arguments contains curly quotes.
 pub(super) fn of_quotes(mut words: impl Iterator<Item = String>) -> Option<String> {
     let word = words.find(|word| word.contains(CURLY))?;
-    Some(format!("{word} has curly quotes, which are letters to the shell: type \" or ' instead"))
+    Some(format!("{word} has curly quotes, which the shell does not treat as quotes. Use \" or ' instead."))
 }
 
 #[cfg(test)]

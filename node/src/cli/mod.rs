@@ -6,6 +6,7 @@ mod client_config;
 mod control;
 mod detect;
 mod doctor;
+mod help;
 mod install;
 mod log;
 mod meant;
@@ -38,23 +39,24 @@ use crate::telemetry::status::{Clients, Drain, Health, Lookup, Purged, Status, V
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  failed
-  2  wrong usage or configuration
+  0  success
+  1  failure
+  2  invalid usage or configuration
   3  no node is running
   4  problems were found (doctor, verify, drain, client-config --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml
-  /var/lib/imirror, ~/.local/state/imirror   identity and access log
-  /var/cache/imirror, ~/.cache/imirror       what is stored
-Every key can be set by a variable, too: IMIRROR_CACHE_SIZE, IMIRROR_UPSTREAM_PROXY, …";
+  /var/lib/imirror, ~/.local/state/imirror   node identity, site token and access log
+  /var/cache/imirror, ~/.cache/imirror       cache
+Each configuration key also has an environment variable, such as IMIRROR_CACHE_SIZE.";
 
-/// A handful of ordinary machines act as one mirror of Linux packages.
+/// Cache Linux packages, container images and Python packages for a LAN.
 #[derive(Debug, Parser)]
 #[command(name = "imirror", version, after_help = EXIT_CODES, arg_required_else_help = true)]
+#[command(help_template = help::template())]
 struct Arguments {
-    /// The log's level: error, warn, info, debug, trace, or a filter such as `imirror::fetch=debug`.
+    /// Set the log level: error, warn, info, debug, trace, or a filter such as `imirror::fetch=debug`.
     #[arg(long, global = true, env = "IMIRROR_LOG", hide_env_values = true, value_name = "FILTER")]
     log: Option<String>,
     #[command(flatten)]
@@ -67,171 +69,290 @@ struct Arguments {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Configuration")]
 struct Settings {
-    /// Read this file instead of the default ones.
+    /// Read this configuration file instead of the default files.
     #[arg(long, global = true, env = "IMIRROR_CONFIG", hide_env_values = true, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The path of the control socket.
+    /// Use the control socket at this path.
     #[arg(long, global = true, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Address and port for clients.
+    /// Listen for clients on this address and port.
     #[arg(long, global = true, value_name = "ADDRESS:PORT")]
     listen: Option<String>,
-    /// Folder of objects and index.
-    #[arg(long, global = true, value_name = "FOLDER")]
+    /// Store the cache in this directory.
+    #[arg(long, global = true, value_name = "DIR")]
     cache_dir: Option<String>,
-    /// Folder of identity, token and access log.
-    #[arg(long, global = true, value_name = "FOLDER")]
+    /// Store the node identity, site token and access log in this directory.
+    #[arg(long, global = true, value_name = "DIR")]
     state_dir: Option<String>,
-    /// Most that is stored: `50GiB`, or `80%` of the file system.
+    /// Limit the cache to a size (`50GiB`) or a share of the file system (`80%`).
     #[arg(long, global = true, value_name = "SIZE")]
     cache_size: Option<String>,
-    /// The parent proxy, the only way out then.
+    /// Send all upstream requests through this proxy.
     #[arg(long, global = true, value_name = "URL")]
     proxy: Option<String>,
-    /// Any key of the configuration: `--set clients.connect_ports=443,8443`.
+    /// Set any configuration key, for example `--set clients.connect_ports=443,8443`.
     #[arg(long = "set", global = true, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Run the node in the foreground.
+    /// Run a node in the foreground.
+    ///
+    /// The node needs no configuration. It prints its address, the client setup command and the URL of its web UI, and
+    /// runs until you press Ctrl-C. To run it as a service, use `imirror install`.
+    #[command(after_help = "Example:\n  imirror run --cache-size 20GiB")]
     Run,
-    /// Show what the node holds and does.
+    /// Show cache usage, hit rates and current problems.
+    ///
+    /// Problems are listed first, followed by the size of the cache, the traffic saved, downloads in progress and
+    /// recent errors. For a live view, use `imirror top`.
+    #[command(after_help = "Examples:\n  imirror status\n  imirror status --json")]
     Status(Output),
-    /// Show the nodes of the site.
+    /// List the nodes of the site.
+    ///
+    /// A site is a cluster of nodes that share a token. The list shows the address, state, cache size, load and
+    /// round-trip time of each node, and includes nodes that have gone missing.
+    #[command(after_help = "Example:\n  imirror nodes")]
     Nodes(Output),
-    /// Show who uses the site, and who is refused.
+    /// List the clients that were served or refused.
+    ///
+    /// The list shows when each client was last seen and how much it downloaded. If clients were refused, the output
+    /// includes the configuration lines that would allow them.
+    #[command(after_help = "Example:\n  imirror clients")]
     Clients(Output),
-    /// Say of a package, a file or a URL who has it, where it came from, and why it was not cached or an old one was sent.
+    /// Explain how a package, file or URL was served.
+    ///
+    /// Shows which nodes have the file, where it was downloaded from, who requested it, and why it was not cached or a
+    /// stale copy was served. Exits with 1 if nothing matches.
+    #[command(after_help = "Example:\n  imirror why vlc")]
     Why {
-        /// `vlc`, `vlc_3.0.21-1_amd64.deb` or `http://…`.
+        /// A package name (`vlc`), a file name (`vlc_3.0.21-1_amd64.deb`) or a URL.
         name: String,
         #[command(flatten)]
         output: Output,
     },
-    /// Show the whole site at this terminal, live: `?` says which keys there are.
+    /// Monitor the whole site live in the terminal.
+    ///
+    /// Shows traffic, nodes, downloads, popular packages, repositories, errors and clients. Press `?` for a list of
+    /// keys and `q` to quit.
+    #[command(after_help = "Example:\n  imirror top")]
     Top,
-    /// The site: the nodes that share one token.
+    /// Create a site or show its token.
+    ///
+    /// A site is a cluster of nodes that share a token and serve each other's cached files. To add a machine, run
+    /// `imirror site show` on an existing node and follow the instructions.
+    #[command(after_help = "Example:\n  imirror site show")]
     Site {
         #[command(subcommand)]
         verb: SiteVerb,
     },
-    /// Make this machine part of a site.
+    /// Add this machine to an existing site.
+    ///
+    /// Saves the site's token on this machine. To get the token, run `imirror site show` on a node of that site. A node
+    /// that is already running joins the site when it restarts.
+    #[command(after_help = "Example:\n  imirror join - --node 192.0.2.1:3142")]
     Join {
-        /// As `imirror site show` says it on a machine of the site; `-` reads it from standard input.
+        /// The token that `imirror site show` prints, or `-` to read it from standard input.
         #[arg(value_name = "TOKEN|-")]
         token: String,
-        /// A node of that site, for a network where multicast does not find it.
+        /// Contact this node of the site. Use it if multicast discovery does not work on your network.
         #[arg(long, value_name = "ADDRESS:PORT")]
         node: Option<SocketAddr>,
     },
-    /// Install this program as a service, as the packages do, or upgrade it.
+    /// Install or upgrade imirror as a systemd service.
+    ///
+    /// Installs this binary with the same files as the deb and RPM packages, and starts the service. An upgrade keeps
+    /// the configuration, identity and cache. If the installation fails, its changes are reverted. Requires root.
+    #[command(after_help = "Examples:\n  sudo imirror install\n  sudo imirror install --join -")]
     Install(install::Options),
-    /// Remove what `install` has installed: service, settings, identity and store.
+    /// Remove the service and its data.
+    ///
+    /// Reverts `imirror install`, and deletes the node's configuration, identity and cache unless you add --keep. If
+    /// imirror was installed from a package, use the package manager instead. Requires root.
+    #[command(after_help = "Example:\n  sudo imirror uninstall --keep")]
     Uninstall {
-        /// Keep settings, identity and store.
+        /// Keep the configuration, identity and cache.
         #[arg(long)]
         keep: bool,
     },
-    /// Say what a URL is, where it is, and what would happen to a request for it.
+    /// Show the cache state of a URL.
+    ///
+    /// Shows how the URL is classified, which nodes have cached it, whether it matches the repository's checksum, and
+    /// how the next request for it would be handled.
+    #[command(after_help = "Example:\n  imirror lookup http://example.org/debian/dists/stable/InRelease")]
     Lookup {
+        /// The upstream URL, or the URL that clients request from a node.
         url: String,
         #[command(flatten)]
         output: Output,
     },
-    /// Forget a URL, or with --repo everything below it, at all nodes of the site.
+    /// Remove a URL from the cache on all nodes.
+    ///
+    /// The file is downloaded again when a client next requests it. Nodes that do not respond receive the purge when
+    /// they reconnect.
+    #[command(after_help = "Example:\n  imirror purge --repo http://example.org/fedora/")]
     Purge {
+        /// The URL to purge, or a URL prefix with --repo.
         url: String,
-        /// Forget everything that begins with the URL.
+        /// Purge every URL that starts with this prefix.
         #[arg(long)]
         repo: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// Read everything that is stored and drop what is damaged.
+    /// Check the cache and remove damaged files.
+    ///
+    /// Reads every cached file on this node and compares it with its digest. The check continues in the node if you
+    /// interrupt this command. Exits with 4 if damaged files were found.
+    #[command(after_help = "Example:\n  imirror verify")]
     Verify(Output),
-    /// Hand over what only this node has, so that it can be stopped without a loss.
+    /// Copy files to other nodes before stopping this one.
+    ///
+    /// Hands over the files that no other node has, so that the site does not lose them. The drain continues in the
+    /// node if you interrupt this command. Exits with 4 if some files could not be handed over.
+    #[command(after_help = "Examples:\n  imirror drain\n  imirror drain --cancel")]
     Drain {
-        /// Stay after all.
+        /// Cancel a drain that is in progress.
         #[arg(long)]
         cancel: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// The helper: what it has fetched before anybody asked, and what it will.
+    /// Download packages before clients request them.
+    ///
+    /// The prefetcher downloads new versions of the packages that clients use, and the packages listed in `[helper]
+    /// prepopulate`. It runs automatically only if `[helper] enabled` is true.
+    #[command(after_help = "Example:\n  imirror prefetch run")]
     Prefetch {
         #[command(subcommand)]
         verb: prefetch::PrefetchVerb,
     },
-    /// Print the effective configuration and where each value came from, or check it.
+    /// Show or check the configuration.
+    ///
+    /// Without a subcommand, prints the effective value of every key and the file, variable or flag that set it.
+    /// Secrets are hidden.
+    #[command(after_help = "Examples:\n  imirror config\n  imirror config check")]
     Config {
         #[command(subcommand)]
         verb: Option<ConfigVerb>,
         #[command(flatten)]
         output: Output,
     },
-    /// Print what to write on a client, or write it: --apply, and --undo takes it back.
+    /// Configure a package manager to use the cache.
+    ///
+    /// Prints the settings for the package manager. With --apply, configures this machine so that it tries the nodes
+    /// first and falls back to upstream. Use --undo to revert the changes.
+    #[command(
+        after_help = "Examples:\n  imirror client-config apt\n  sudo imirror client-config dnf --apply --node lab1.example.org:3142"
+    )]
     ClientConfig {
+        /// The package manager to configure.
         #[arg(value_parser = client_config::package_manager())]
         family: &'static Client,
         #[command(flatten)]
         options: client_config::Options,
     },
-    /// Print the proxy for apt's Acquire::http::Proxy-Auto-Detect: the node here or one on this network, else DIRECT.
+    /// Find a node for apt's proxy auto-detection.
+    ///
+    /// Prints the URL of a node on this machine or on the local network, or DIRECT if there is none. It is intended for
+    /// apt's Acquire::http::Proxy-Auto-Detect option.
+    #[command(after_help = "Example:\n  imirror apt-proxy-detect --node lab1.example.org:3142")]
     AptProxyDetect {
-        /// The URI that apt asks for; makes no difference.
+        /// The URI that apt passes to the command. It is ignored.
         uri: Option<String>,
-        /// Try these first, in order.
+        /// Try this node first. Repeat the option to try several nodes in order.
         #[arg(long, value_name = "HOST:PORT")]
         node: Vec<String>,
     },
-    /// Print what a Squid needs in its configuration to use the nodes of this site.
+    /// Generate Squid configuration for this site.
+    ///
+    /// Prints the lines that make Squid use the nodes of the site. Save them to a file and include that file in
+    /// squid.conf. With --watch, keeps the file up to date as nodes join and leave.
+    #[command(
+        after_help = "Examples:\n  imirror squid-config --kind sibling\n  imirror squid-config --watch /etc/squid/imirror.conf"
+    )]
     SquidConfig(squid::Configuring),
-    /// For Squid's url_rewrite_program: packages come from the node while it lives.
+    /// Run as Squid's URL rewrite helper.
+    ///
+    /// Rewrites package and metadata URLs so that they are fetched from a node. URLs are left unchanged while no node
+    /// is up. Set this command as url_rewrite_program in squid.conf.
+    #[command(after_help = "Example:\n  imirror squid-rewrite --node lab1.example.org:3142")]
     SquidRewrite(squid::Rewriting),
-    /// For Squid's store_id_program: one name for a package, whichever mirror has it.
+    /// Run as Squid's store ID helper.
+    ///
+    /// Gives a package the same store ID on every mirror, so that Squid caches it only once. Set this command as
+    /// store_id_program in squid.conf.
+    #[command(after_help = "Example:\n  imirror squid-store-id --node lab1.example.org:3142")]
     SquidStoreId(squid::Naming),
-    /// Look for what may keep the node from working, and say what to do.
+    /// Diagnose problems and suggest fixes.
+    ///
+    /// Checks directories, disk space, ports, the firewall, DNS, proxies and the connections to other nodes. It also
+    /// works when the node is not running. Exits with 4 if a check fails.
+    #[command(after_help = "Example:\n  sudo imirror doctor")]
     Doctor(Output),
-    /// Print a completion script for a shell.
-    Completions { shell: clap_complete::Shell },
-    /// Print the manual page, or write those of all verbs into a folder.
+    /// Print a shell completion script.
+    ///
+    /// Save the script in the directory from which your shell loads completions.
+    #[command(after_help = "Example:\n  imirror completions bash")]
+    Completions {
+        /// The shell to generate the script for.
+        shell: clap_complete::Shell,
+    },
+    /// Generate the manual pages.
+    ///
+    /// Prints the main manual page in roff format. With --dir, writes one page for each subcommand as well.
+    #[command(after_help = "Example:\n  imirror man --dir man1")]
     Man {
-        #[arg(long, value_name = "FOLDER")]
+        /// Write all manual pages to this directory.
+        #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
 }
 
 #[derive(Debug, Subcommand)]
 enum ConfigVerb {
-    /// Say whether the configuration is right.
+    /// Check the configuration for errors.
+    ///
+    /// Reports each error with its file and line. Exits with 2 if the configuration is invalid.
+    #[command(after_help = "Example:\n  imirror config check /etc/imirror/imirror.toml")]
     Check {
-        /// Check this file instead of the ones that are in use.
+        /// Check this file instead of the active configuration.
         #[arg(conflicts_with = "config")]
         file: Option<PathBuf>,
     },
-    /// Print a file that lists every key with its default and what it does.
+    /// Print an example configuration file.
+    ///
+    /// The file lists every key with its description and its default value, commented out.
+    #[command(after_help = "Example:\n  imirror config example")]
     Example,
 }
 
 #[derive(Debug, Subcommand)]
 enum SiteVerb {
-    /// Found a site: make a token and keep it.
+    /// Create a site with a new token.
+    ///
+    /// Generates a token, saves it on this machine and prints it. A node that is already running moves to the new site
+    /// when it restarts.
+    #[command(after_help = "Example:\n  imirror site new")]
     New {
-        /// Leave the site that this machine is part of.
+        /// Replace the existing token, so that this machine leaves its current site.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// Print the token, which is a secret, and how another machine joins.
+    /// Show the site's token and how to add machines.
+    ///
+    /// Prints the token and the commands that add a node or set up a client. Anyone who has the token can join the
+    /// site, so treat it like a password.
+    #[command(after_help = "Example:\n  imirror site show")]
     Show(Output),
 }
 
 #[derive(Debug, Clone, Copy, Args)]
 struct Output {
-    /// For programs: JSON; what fails is an object with `error`.
+    /// Print JSON. A failure is printed as an object with an `error` field.
     #[arg(long, global = true)]
     json: bool,
 }
@@ -368,7 +489,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Verb::Drain { cancel: true, .. } => {
             let () = ask(&load()?.config.socket, "DELETE", "/-/api/drain")?;
-            write("the node stays\n")?;
+            write("Drain cancelled. The node remains in service.\n")?;
         }
         Verb::Drain { cancel: false, output } => {
             let report = drain(&load()?.config.socket, output)?;
@@ -416,7 +537,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Verb::Man { dir: None } => clap_mangen::Man::new(Arguments::command()).render(&mut io::stdout())?,
         Verb::Man { dir: Some(dir) } => {
-            std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+            std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
             clap_mangen::generate_to(Arguments::command(), &dir)
                 .with_context(|| format!("cannot write to {}", dir.display()))?;
         }
@@ -450,7 +571,8 @@ fn ask<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::
 }
 
 fn understood<T: DeserializeOwned>(answer: serde_json::Value) -> anyhow::Result<T> {
-    serde_json::from_value(answer).context("the node answers in another way: is it of another version?")
+    serde_json::from_value(answer)
+        .context("cannot parse the node's response; check that the node runs the same version as this command")
 }
 
 /// Starts a verification of the cache and waits for the result. The node continues even if this process exits.
@@ -524,7 +646,7 @@ fn local_address(loaded: &Loaded) -> String {
 fn site_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
     const NODES_MAX: usize = 4;
     let status: Status =
-        ask(socket, "GET", "/-/api/status").map_err(|error| error.context("say which node: --node HOST:PORT"))?;
+        ask(socket, "GET", "/-/api/status").map_err(|error| error.context("specify a node with --node HOST:PORT"))?;
     let alive = status.site.nodes.into_iter().filter(|node| node.state == "alive" && node.id != status.node.id);
     let others = alive.map(|node| node.address).filter(|address| !address.is_empty());
     Ok(std::iter::once(status.node.address).chain(others).take(NODES_MAX).collect())

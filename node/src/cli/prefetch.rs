@@ -17,14 +17,32 @@ use crate::telemetry::status::{Import, Prefetch, Prefetcher, Status};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PrefetchVerb {
-    /// Look for new versions and fetch what is wanted now, whatever the hour; shows how far it comes.
+    /// Check for new versions and download them now.
+    ///
+    /// Runs the prefetcher once and shows its progress, even if it is disabled or the time is outside `[helper]
+    /// window`.
+    #[command(after_help = "Example:\n  imirror prefetch run")]
     Run(Output),
-    /// Show what the helper wants to have, what counts most first.
+    /// List the packages selected for prefetching.
+    ///
+    /// Packages are listed in order of priority, with their state, the reason they were selected and any download
+    /// error.
+    #[command(after_help = "Example:\n  imirror prefetch list")]
     List(Output),
-    /// Show what the helper does.
+    /// Show the prefetcher's progress.
+    ///
+    /// Shows how many of the selected packages are cached, the current download, and any configured packages that were
+    /// not found.
+    #[command(after_help = "Example:\n  imirror prefetch status")]
     Status(Output),
-    /// Take packages from a folder: a medium, or what a client has kept. Each is checked against what its repository says.
+    /// Import packages from a directory.
+    ///
+    /// Use this to fill the cache from installation media or from a client's package cache. Each file is verified
+    /// against the metadata of a repository that clients use.
+    #[command(after_help = "Example:\n  imirror prefetch import /var/cache/apt/archives")]
     Import {
+        /// The directory that contains the packages.
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
         #[command(flatten)]
         output: Output,
@@ -35,8 +53,8 @@ pub(super) enum PrefetchVerb {
 const LINES_MAX: usize = 10;
 
 /// The hint that is shown while the prefetcher is disabled and therefore runs only on request.
-const HOW_TO_ENABLE: &str = "the helper is off, so this is done only when you call for it. To have it done by itself, write these lines \
-to the configuration and restart the node:\n  [helper]\n  enabled = true\n";
+const HOW_TO_ENABLE: &str = "The prefetcher is disabled and runs only on request. To run it automatically, add these lines to the \
+ configuration and restart the node:\n\x20 [helper]\n\x20 enabled = true\n";
 
 /// The exit code if some packages could not be downloaded or failed verification.
 const NOT_ALL: u8 = 4;
@@ -91,7 +109,7 @@ fn run(node: &Path, output: Output) -> anyhow::Result<Prefetcher> {
 /// Makes the node import the packages in a directory, and waits for the result.
 fn import(node: &Path, folder: &Path, output: Output) -> anyhow::Result<Import> {
     let folder = folder.canonicalize().with_context(|| format!("cannot find {}", folder.display()))?;
-    let folder = folder.to_str().with_context(|| format!("{} is no UTF-8", folder.display()))?;
+    let folder = folder.to_str().with_context(|| format!("the path {} is not valid UTF-8", folder.display()))?;
     let mut report: Import = ask(node, "POST", &format!("/-/api/import?{}", encoded(folder)))?;
     let mut progress = Progress::new();
     while !report.finished {
@@ -109,7 +127,7 @@ fn import(node: &Path, folder: &Path, output: Output) -> anyhow::Result<Import> 
 /// Formats the progress line: a bar, the amount downloaded, the rate and the remaining time.
 fn line(helper: &Prefetcher) -> String {
     let Some(current) = &helper.current else {
-        return format!("{} ({} of {} packages here)", helper.doing, helper.present, helper.wanted);
+        return format!("{} ({} of {} packages cached)", helper.doing, helper.present, helper.wanted);
     };
     let done = helper.bytes_present + current.bytes;
     let left = helper
@@ -134,7 +152,7 @@ fn bar(done: u64, total: u64) -> String {
 
 fn status(helper: &Prefetcher) -> String {
     let mut screen = format!(
-        "{}: {} of {} packages here, {} of {}",
+        "{}: {} of {} packages cached, {} of {}",
         helper.doing,
         helper.present,
         helper.wanted,
@@ -143,7 +161,7 @@ fn status(helper: &Prefetcher) -> String {
     );
     if helper.failed > 0 {
         // The results of `write!` are ignored in this function, because writing to a `String` cannot fail.
-        let _ = write!(screen, "; {} could not be had, `imirror prefetch list` says why", helper.failed);
+        let _ = write!(screen, "; {} failed (see `imirror prefetch list`)", helper.failed);
     }
     screen.push('\n');
     if !helper.enabled {
@@ -151,13 +169,21 @@ fn status(helper: &Prefetcher) -> String {
     }
     if let Some(current) = &helper.current {
         let total = current.total.map_or_else(String::new, |total| format!(" of {}", bytes(total)));
-        let _ = writeln!(screen, "now: {}{total}, {}/s  {}", bytes(current.bytes), bytes(current.rate), current.url);
+        let _ = writeln!(
+            screen,
+            "Downloading: {}{total}, {}/s  {}",
+            bytes(current.bytes),
+            bytes(current.rate),
+            current.url
+        );
     }
     if helper.is_cut {
-        screen.push_str("there is more than a quarter of the cache takes: what counts least is left out\n");
+        screen.push_str(
+            "The selected packages exceed a quarter of the cache, so those with the lowest priority are skipped.\n",
+        );
     }
     if !helper.missing.is_empty() {
-        screen.push_str("not in any repository that clients use:\n");
+        screen.push_str("Not found in any repository that clients use:\n");
     }
     for missing in helper.missing.iter().take(LINES_MAX) {
         let _ = writeln!(screen, "  {missing}");
@@ -170,7 +196,7 @@ fn status(helper: &Prefetcher) -> String {
 
 fn list(prefetches: &[Prefetch]) -> String {
     if prefetches.is_empty() {
-        return "the helper wants nothing\n".into();
+        return "No packages are selected for prefetching.\n".into();
     }
     let width = |field: fn(&Prefetch) -> &str| prefetches.iter().map(|it| field(it).chars().count()).max().unwrap_or(0);
     let (name, version) = (width(|it| &it.name), width(|it| &it.version));
@@ -184,10 +210,10 @@ fn list(prefetches: &[Prefetch]) -> String {
 
 fn imported(report: &Import) -> String {
     if let Some(error) = &report.error {
-        return format!("nothing was imported: {error}\n");
+        return format!("Nothing was imported: {error}\n");
     }
     let mut screen = format!(
-        "{} files: {} imported ({}), {} here already, {} that no repository in use names, {} refused\n",
+        "{} files: {} imported ({}), {} already cached, {} not listed in any known repository, {} rejected\n",
         report.files_total,
         report.imported,
         bytes(report.bytes),
@@ -231,16 +257,16 @@ mod tests {
             "[##########----------] 50.0 MiB of 100.0 MiB, 2.0 MiB/s, 25 s left  vlc_3_amd64.deb"
         );
         let looking = Prefetcher { doing: "looking for new metadata".into(), ..Prefetcher::default() };
-        assert_eq!(line(&looking), "looking for new metadata (0 of 0 packages here)");
+        assert_eq!(line(&looking), "looking for new metadata (0 of 0 packages cached)");
         assert_eq!(
             status(&helper()),
-            "fetching: 7 of 12 packages here, 40.0 MiB of 100.0 MiB; 1 could not be had, `imirror prefetch list` says why\n\
-             now: 10.0 MiB of 20.0 MiB, 2.0 MiB/s  http://example.org/d/pool/vlc_3_amd64.deb\n\
-             not in any repository that clients use:\n  vcl\n  libx (needed by vlc, bookworm amd64)\n"
+            "fetching: 7 of 12 packages cached, 40.0 MiB of 100.0 MiB; 1 failed (see `imirror prefetch list`)\n\
+             Downloading: 10.0 MiB of 20.0 MiB, 2.0 MiB/s  http://example.org/d/pool/vlc_3_amd64.deb\n\
+             Not found in any repository that clients use:\n  vcl\n  libx (needed by vlc, bookworm amd64)\n"
         );
         let off = status(&Prefetcher { doing: "off".into(), ..Prefetcher::default() });
         assert!(
-            off.starts_with("off: 0 of 0 packages here") && off.ends_with("  [helper]\n  enabled = true\n"),
+            off.starts_with("off: 0 of 0 packages cached") && off.ends_with("  [helper]\n  enabled = true\n"),
             "{off}"
         );
         let prefetch = |name: &str, state: &str, error: Option<&str>| Prefetch {
@@ -257,7 +283,7 @@ mod tests {
             list(&both),
             "present   listed   vlc:amd64  3     2.0 KiB\nfailed    listed   mc:all     3     2.0 KiB  it is gone\n"
         );
-        assert_eq!(list(&[]), "the helper wants nothing\n");
+        assert_eq!(list(&[]), "No packages are selected for prefetching.\n");
         let report = Import {
             files_total: 9,
             imported: 2,
@@ -267,8 +293,7 @@ mod tests {
             refused_total: 1,
             ..Import::default()
         };
-        let expected =
-            "9 files: 2 imported (4.0 KiB), 3 here already, 3 that no repository in use names, 1 refused\n  /a: torn\n";
+        let expected = "9 files: 2 imported (4.0 KiB), 3 already cached, 3 not listed in any known repository, 1 rejected\n  /a: torn\n";
         assert_eq!(imported(&Import { refused: vec!["/a: torn".into()], ..report }), expected);
     }
 }

@@ -63,11 +63,11 @@ pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
         [name.clone(), ago(*last_seen), requests.to_string(), received, saved, it.node.clone()]
     }));
     let mut screen = match clients.clients.is_empty() {
-        true => "no client has got anything here yet\n".to_owned(),
+        true => "No clients have used this node yet.\n".to_owned(),
         false => columns(&rows),
     };
     if !clients.refused.is_empty() {
-        screen.push_str("\nrefused, because `[clients] allow` has no network with them:\n");
+        screen.push_str("\nThese clients were refused because they are not in `[clients] allow`:\n");
     }
     for it in &clients.refused {
         let times = if it.times == 1 { "once".to_owned() } else { format!("{} times", it.times) };
@@ -77,7 +77,7 @@ pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
     if !clients.permit.is_empty() {
         let _ = write!(
             screen,
-            "\nTo serve them, write this to the configuration and restart the node:\n  [clients]\n  {}\n",
+            "\nTo allow them, add these lines to the configuration and restart the node:\n  [clients]\n  {}\n",
             clients.permit
         );
     }
@@ -87,7 +87,10 @@ pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
 /// Formats the output of `imirror why`, with one section per matching file.
 pub(super) fn why(why: &Why, now: Timestamp) -> String {
     if why.found.is_empty() {
-        return format!("no client has asked for {}, and no repository in use has it: is it spelt right?\n", why.name);
+        return format!(
+            "No client has requested {}, and no known repository lists it. Check the spelling.\n",
+            why.name
+        );
     }
     let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
     let file = |found: &Found| {
@@ -96,7 +99,7 @@ pub(super) fn why(why: &Why, now: Timestamp) -> String {
     };
     let mut screen = why.found.iter().map(file).collect::<Vec<_>>().join("\n");
     if why.more > 0 {
-        let _ = writeln!(screen, "\nand {} more of this name", why.more);
+        let _ = writeln!(screen, "\nand {} more with this name", why.more);
     }
     screen
 }
@@ -107,38 +110,38 @@ pub(super) fn lookup(found: &Lookup, now: Timestamp) -> String {
         let _ = writeln!(screen, "  {name:<9} {text}");
     };
     if found.key != found.url {
-        row("stored as", &found.key);
+        row("cache key", &found.key);
     }
     row("class", &found.class);
     match &found.stored {
-        None => row("here", "not stored"),
+        None => row("this node", "not cached"),
         Some(stored) => {
             let place = if stored.in_memory { "in memory and on disk" } else { "on disk" };
-            row("here", &format!("{} {place}, BLAKE3 {}", bytes(stored.bytes), stored.object));
+            row("this node", &format!("{} {place}, BLAKE3 {}", bytes(stored.bytes), stored.object));
             let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
-            row("age", &format!("stored {}, confirmed {}", ago(stored.stored_at), ago(stored.confirmed_at)));
-            row("digest", stored.digest.as_deref().unwrap_or("no repository names one"));
+            row("age", &format!("cached {}, revalidated {}", ago(stored.stored_at), ago(stored.confirmed_at)));
+            row("digest", stored.digest.as_deref().unwrap_or("not listed in any repository metadata"));
         }
     }
     match (&found.nodes[..], found.copies_elsewhere) {
         ([], 0) => {}
-        ([], 1) => row("site", "another node has it"),
-        ([], nodes) => row("site", &format!("{nodes} other nodes have it")),
-        (nodes, _) => row("site", &format!("also at {}", nodes.join(", "))),
+        ([], 1) => row("site", "cached on 1 other node"),
+        ([], nodes) => row("site", &format!("cached on {nodes} other nodes")),
+        (nodes, _) => row("site", &format!("cached on {}", nodes.join(", "))),
     }
     if let Some(under_way) = &found.download {
-        row("loading", &download(under_way));
+        row("download", &download(under_way));
     }
     if let Some(said) = &found.said {
         let verified = match said.verified {
-            Some(true) => ", and what is here is that",
-            Some(false) => ", and what is here is something else",
+            Some(true) => "; the cached file matches",
+            Some(false) => "; the cached file does not match",
             None => "",
         };
         let text = match &said.digest {
-            _ if said.generation == "superseded" => "its repository has other versions instead".to_owned(),
-            Some(digest) => format!("the {} generation names {digest}{verified}", said.generation),
-            None => format!("the {} generation names it", said.generation),
+            _ if said.generation == "superseded" => "the repository now lists other versions instead".to_owned(),
+            Some(digest) => format!("the {} metadata lists {digest}{verified}", said.generation),
+            None => format!("the {} metadata lists this file", said.generation),
         };
         row("repo", &text);
         if !said.root.is_empty() {
@@ -146,9 +149,9 @@ pub(super) fn lookup(found: &Lookup, now: Timestamp) -> String {
         }
     }
     if let Some(popularity) = found.popularity {
-        row("asked for", &format!("{popularity:.0} times in the last weeks, in any version"));
+        row("requested", &format!("{popularity:.0} times in recent weeks, counting all versions"));
     }
-    row("would be", &found.would);
+    row("next time", &found.would);
     for source in &found.sources {
         row("source", source);
     }
@@ -162,10 +165,10 @@ pub(super) fn verifying(report: &Verify) -> String {
 
 pub(super) fn verify(report: &Verify) -> String {
     let found = match report.dropped {
-        _ if report.failed => "not all could be read, the node's log says why".into(),
-        0 => "all are as they were stored".into(),
+        _ if report.failed => "some files could not be read; see the node's log".into(),
+        0 => "no damage found".into(),
         dropped => {
-            format!("{dropped} were damaged or missing and have been dropped; they are fetched again when asked for")
+            format!("{dropped} were damaged or missing and have been removed; they will be downloaded again on request")
         }
     };
     format!("{} objects, {} read: {found}\n", report.objects, bytes(report.bytes))
@@ -173,8 +176,8 @@ pub(super) fn verify(report: &Verify) -> String {
 
 pub(super) fn purged(purged: &Purged, repo: bool) -> String {
     if purged.forgotten == 0 && purged.unanswered.is_empty() {
-        let all = if repo { "" } else { "; --repo forgets everything that begins with it" };
-        return format!("no node has this URL{all}\n");
+        let all = if repo { "" } else { " To purge every URL with this prefix, add --repo." };
+        return format!("No node has cached this URL.{all}\n");
     }
     let nodes = match purged.nodes {
         1 => "1 node".to_owned(),
@@ -182,9 +185,10 @@ pub(super) fn purged(purged: &Purged, repo: bool) -> String {
     };
     let silent = match &purged.unanswered[..] {
         [] => String::new(),
-        silent => format!("; no answer from {}: told again when met again", silent.join(", ")),
+        silent => format!(". No response from {}; the purge is sent again on reconnection.", silent.join(", ")),
     };
-    format!("{} forgotten at {nodes}{silent}\n", purged.forgotten)
+    let files = if purged.forgotten == 1 { "file" } else { "files" };
+    format!("Purged {} {files} from {nodes}{silent}\n", purged.forgotten)
 }
 
 pub(super) fn draining(report: &Drain) -> String {
@@ -195,8 +199,8 @@ pub(super) fn draining(report: &Drain) -> String {
 
 pub(super) fn drained(report: &Drain) -> String {
     let left = match report.left {
-        0 => "what this node holds, others hold, too: it can be stopped now".to_owned(),
-        left => format!("{left} that nobody else holds or takes are left: they are fetched again when asked for"),
+        0 => "all files are also cached on other nodes, so this node can be stopped now".to_owned(),
+        left => format!("{left} could not be copied to another node and will be downloaded again on request"),
     };
     format!("{} handed over; {left}\n", report.handed)
 }
@@ -205,7 +209,7 @@ pub(super) fn drained(report: &Drain) -> String {
 pub(super) fn configuration(shown: &[Shown], loaded: &Loaded) -> String {
     let mut screen = String::new();
     for file in &loaded.files {
-        let _ = writeln!(screen, "# read: {}", file.display());
+        let _ = writeln!(screen, "# loaded from: {}", file.display());
     }
     let _ = writeln!(screen, "# control socket: {}", loaded.config.socket.display());
     let mut section = "";
@@ -226,10 +230,10 @@ pub(super) fn configuration(shown: &[Shown], loaded: &Loaded) -> String {
 
 pub(super) fn checked(files: &[PathBuf]) -> String {
     match files {
-        [] => "the configuration is right; there is no file, so the defaults apply\n".into(),
+        [] => "The configuration is valid. No file was found, so the defaults apply.\n".into(),
         files => {
             let names: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-            format!("the configuration is right: {}\n", names.join(", "))
+            format!("The configuration is valid: {}\n", names.join(", "))
         }
     }
 }

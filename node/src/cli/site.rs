@@ -58,13 +58,13 @@ pub(super) fn screen(shown: &Shown) -> String {
     let Shown { id, token, join, lines } = shown;
     let more = [
         ("To set up a client, run this on it", &lines.client),
-        ("The same, but the client checks the script first", &lines.client_checked),
-        ("To make or upgrade a node on a machine without a package of imirror, run this on it", &lines.install),
+        ("To set up a client and verify the script first, run this instead", &lines.client_checked),
+        ("To install or upgrade a node on another machine without an imirror package, run this on it", &lines.install),
     ];
     let more = more.iter().filter_map(|(what, line)| Some(format!("\n{what}:\n\n{}\n", line.as_ref()?)));
     format!(
-        "site    {id}\ntoken   {token}\n\nWho has the token is a member: keep it as you would a password.\n\
-         Another machine joins by: {join}\n{}",
+        "site    {id}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n\
+         To add another machine, run this on it: {join}\n{}",
         more.collect::<String>()
     )
 }
@@ -74,7 +74,7 @@ pub(super) fn found(loaded: &Loaded, force: bool) -> anyhow::Result<Shown> {
     let token = identity::new_token()?;
     keep(loaded, &token, force)?;
     if control::ask(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
-        let _ = writeln!(io::stderr(), "imirror: the node joins this site when it restarts: {}", restart(loaded));
+        let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", restart(loaded));
     }
     Ok(Shown::of(&token))
 }
@@ -92,7 +92,9 @@ pub(super) fn show(loaded: Loaded) -> anyhow::Result<Shown> {
             Ok(shown)
         }
         (None, None) => {
-            bail!("this machine is in no site yet: start the node, or type `imirror site new` or `imirror join TOKEN`")
+            bail!(
+                "this machine does not belong to a site yet. Start the node, or run `imirror site new` or `imirror join TOKEN`."
+            )
         }
     }
 }
@@ -125,7 +127,7 @@ pub(super) fn line(token: &str, node: SocketAddr, program: &Program) -> String {
         "unset http_proxy all_proxy ALL_PROXY",
         r#"s=$(if command -v curl >/dev/null; then curl -fsS $u; else wget -qO- $u; fi) || no "cannot fetch $u""#,
         &format!(
-            r#"[ "$(printf "%s\n" "$s" | sha256sum)" = "{sha256:x}  -" ] || no "$u is not the script of this line, get a new one from imirror site show""#
+            r#"[ "$(printf "%s\n" "$s" | sha256sum)" = "{sha256:x}  -" ] || no "$u does not match the checksum in this command. Get a new command from imirror site show""#
         ),
         &format!(r#"sh -c "$s" sh --join - --node {node}"#),
     ];
@@ -137,13 +139,18 @@ pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
     let text = match text {
         "-" => {
             let mut text = String::new();
-            io::stdin().take(TOKEN_MAX).read_to_string(&mut text).context("no token could be read")?;
+            io::stdin()
+                .take(TOKEN_MAX)
+                .read_to_string(&mut text)
+                .context("cannot read the token from standard input")?;
             text
         }
         text => text.to_owned(),
     };
     let parsed = Token::parse(&text);
-    Ok(parsed.map_err(|bad| WrongUsage(format!("{bad}; `imirror site show` says it on a machine of the site")))?)
+    Ok(parsed.map_err(|bad| {
+        WrongUsage(format!("{bad}. To get the token, run `imirror site show` on a node of the site."))
+    })?)
 }
 
 /// Saves a token from another machine. Returns false if this machine already had the same token.
@@ -172,16 +179,16 @@ pub(super) fn join(loaded: &Loaded, text: &str, node: Option<SocketAddr>) -> any
     let id = token.site_id().to_string();
     Ok(match running {
         Some(running) if running.site.id != id => {
-            format!("This machine joins site {id} when the node restarts: {}\n", restart(loaded))
+            format!("This machine will join site {id} when the node restarts: {}\n", restart(loaded))
         }
         None if is_new => format!("This machine is part of site {id}. Start the node: {}\n", start(loaded)),
-        _ => format!("This machine was part of site {id} already.\n"),
+        _ => format!("This machine is already part of site {id}.\n"),
     })
 }
 
 /// Returns instructions for restarting the node that uses this configuration.
 fn restart(loaded: &Loaded) -> &'static str {
-    if is_of_service(loaded) { "systemctl restart imirror" } else { "end it (Ctrl-C) and start it again as before" }
+    if is_of_service(loaded) { "systemctl restart imirror" } else { "stop it with Ctrl-C and start it again" }
 }
 
 fn start(loaded: &Loaded) -> &'static str {
@@ -208,14 +215,14 @@ pub(super) fn check_user(loaded: &Loaded) -> anyhow::Result<()> {
     if loaded.config.state_dir != Path::new(STATE_OF_THE_SERVICE) {
         if has_service {
             bail!(
-                "imirror runs as a system service here, and only root can see or change its site: run this again with sudo. \
-                 For a node of your own, name its folder with --state-dir"
+                "imirror is installed as a system service, and only root can view or change its site. Run this \
+                 command with sudo. To use a node of your own, pass its directory with --state-dir."
             );
         }
     } else if !has_service && let Some(user) = control::user_of_node() {
         bail!(
-            "a node of the user {user} runs here, and none of root: run this again as {user}, without sudo. To make a service of \
-             that node, run `imirror install`"
+            "the node is running as user {user}. Run this command as {user}, without sudo. To turn that node into \
+             a service, run `imirror install`."
         );
     }
     Ok(())
@@ -224,7 +231,7 @@ pub(super) fn check_user(loaded: &Loaded) -> anyhow::Result<()> {
 fn keep(loaded: &Loaded, token: &Token, replace: bool) -> anyhow::Result<()> {
     let configured = |key: &str| loaded.shown.iter().find(|shown| shown.key == key && shown.value.is_some());
     if let Some(shown) = configured("site.token").or_else(|| configured("site.token_file")) {
-        bail!("the token is set by `{}` ({}): change or remove that", shown.key, shown.origin);
+        bail!("the token is set by `{}` ({}). Change or remove that setting first.", shown.key, shown.origin);
     }
     identity::keep_token(&loaded.config.state_dir, token, replace)
 }

@@ -51,28 +51,28 @@ pub(super) struct Configuring {
     /// How Squid uses the nodes.
     #[arg(long, value_enum, default_value = "carp")]
     kind: Kind,
-    /// The requests that go to the nodes.
+    /// Which requests Squid sends to the nodes.
     #[arg(long = "match", value_enum, default_value = "forms", value_name = "WHAT")]
     by: Match,
-    /// The port of the nodes' `[icp] listen` (default: this node's, else 3130).
+    /// The ICP port of the nodes (default: the port in this node's `[icp] listen`, or 3130).
     #[arg(long, value_name = "PORT")]
     icp_port: Option<u16>,
-    /// The port from which Squid asks by ICP.
+    /// The port from which Squid sends ICP queries.
     #[arg(long, value_name = "PORT", default_value_t = 3130)]
     squid_icp_port: u16,
-    /// The port of the nodes' `[central_proxy] address` (default: this node's, else 3129).
+    /// The Squid port that the nodes connect to (default: the port in this node's `[central_proxy] address`, or 3129).
     #[arg(long, value_name = "PORT")]
     front_port: Option<u16>,
-    /// The nodes' `[central_proxy] client_address` (default: this node's).
+    /// How nodes pass client addresses to Squid: proxy-protocol or x-forwarded-for (default: this node's setting).
     #[arg(long, value_name = "HOW", value_parser = client_address)]
     client_address: Option<ClientAddress>,
-    /// Keep this file up to date, for as long as this program runs.
+    /// Keep running, and update this file whenever the list of nodes changes.
     #[arg(long, value_name = "FILE")]
     watch: Option<PathBuf>,
-    /// Run this when the file has changed.
+    /// Run this command after the file has changed.
     #[arg(long, value_name = "COMMAND", default_value = "squid -k reconfigure", requires = "watch")]
     reconfigure: String,
-    /// At most so often, and only if the site has been another for so long.
+    /// Wait until the list of nodes has been stable for this long before reconfiguring Squid.
     #[arg(long, value_name = "DURATION", default_value = "60s", requires = "watch")]
     every: String,
     #[command(flatten)]
@@ -81,21 +81,21 @@ pub(super) struct Configuring {
 
 #[derive(Debug, Args)]
 pub(super) struct Rewriting {
-    /// Send clients to the node (302), which they must be able to reach. Those that have Squid as their proxy come back once, and then get packages
-    /// through it.
+    /// Redirect clients to the node with a 302 response. Clients must be able to reach the node. A client that uses
+    /// Squid as its proxy follows the redirect through Squid.
     #[arg(long)]
     redirect: bool,
-    /// Use all live nodes of the site, not only those named.
+    /// Use every node of the site that is up, not only those given with --node.
     #[arg(long)]
     all: bool,
-    /// The node of this machine, or others.
+    /// Send requests to this node. Repeat the option to use several nodes.
     #[arg(long, value_name = "HOST:PORT", default_value = HERE)]
     node: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Naming {
-    /// The node that knows the repositories.
+    /// Query this node for store IDs.
     #[arg(long, value_name = "HOST:PORT", default_value = HERE)]
     node: String,
 }
@@ -136,7 +136,7 @@ fn settled(status: &Status) -> Option<Status> {
 }
 
 fn client_address(text: &str) -> Result<ClientAddress, &'static str> {
-    units::client_address(text).ok_or("it is proxy-protocol or x-forwarded-for")
+    units::client_address(text).ok_or("expected proxy-protocol or x-forwarded-for")
 }
 
 /// Keeps the Squid configuration in `file` up to date until the process is stopped.
@@ -153,7 +153,7 @@ pub(super) fn keep(file: &Path, wanted: &Configuring, config: &Config) -> anyhow
     loop {
         let made = super::ask::<Status>(&config.socket, "GET", "/-/api/status");
         let made = made.and_then(|status| wanted.snippet(&status, config));
-        let trouble = made.as_ref().err().map(|error| format!("{error:#}; {} stays as it is", file.display()));
+        let trouble = made.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
         say_once(&mut said, trouble.unwrap_or_default());
         match watch.looked(clock.now(), made.ok().map(|snippet| snippet.text)) {
             Act::Nothing => {}
@@ -200,7 +200,7 @@ fn reconfigured(command: &str) -> bool {
         Ok(status) => status.to_string(),
         Err(error) => error.to_string(),
     };
-    tell(&format!("`{command}` failed ({trouble}); it is tried again"));
+    tell(&format!("`{command}` failed ({trouble}); it will be retried"));
     false
 }
 

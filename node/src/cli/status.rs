@@ -67,11 +67,11 @@ fn trouble(screen: &mut Screen, status: &Status, health: &Health) {
     screen.list("GONE", 2, &status.site.gone, gone);
     screen.list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
     if !(health.degraded.is_empty() && health.unreachable.is_empty() && status.site.gone.is_empty()) {
-        screen.row("", "Run imirror doctor: it says what to do");
+        screen.row("", "Run `imirror doctor` for advice.");
     }
     if !status.refused.is_empty() {
         let who = counted(status.refused.len() as u64, "client");
-        screen.row("refused", &format!("{who}, which `[clients] allow` does not permit: see imirror clients"));
+        screen.row("refused", &format!("{who} not in `[clients] allow`. Run `imirror clients` for details."));
     }
     // Sites can share a network, so mention other sites only to a lone node, whose administrator may have forgotten to
     // join one.
@@ -111,7 +111,7 @@ fn figures(status: &Status) -> Vec<(&'static str, String)> {
     let filled = (cache.limit_bytes > 0).then(|| cache.bytes as f64 / cache.limit_bytes as f64);
     let objects = counted(cache.objects, "object");
     let stored = format!("{objects}, {} of {} ({})", bytes(cache.bytes), bytes(cache.limit_bytes), percent(filled));
-    let mut rows = vec![("stored", stored)];
+    let mut rows = vec![("cached", stored)];
     rows.extend(cache.shares(bytes).map(|shares| ("", shares)));
     rows.extend([
         // The savings are those of the whole site, as in the other views.
@@ -129,12 +129,12 @@ fn figures(status: &Status) -> Vec<(&'static str, String)> {
         (
             "requests",
             format!(
-                "{} ({}): {} hits, {} from peers, {} misses, {} stale",
+                "{} ({}): {}, {} from peers, {}, {} stale",
                 traffic.requests,
                 counted(traffic.errors, "error"),
-                traffic.hits,
+                counted(traffic.hits, "hit"),
                 traffic.peer_hits,
-                traffic.misses,
+                if traffic.misses == 1 { "1 miss".into() } else { format!("{} misses", traffic.misses) },
                 traffic.stale,
             ),
         ),
@@ -152,7 +152,7 @@ fn figures(status: &Status) -> Vec<(&'static str, String)> {
     let answered = traffic.hits + traffic.peer_hits + traffic.misses + traffic.stale + traffic.errors;
     let others = traffic.requests.saturating_sub(answered);
     if others > 0 {
-        let text = format!("{}: tunnelled HTTPS, no package, or refused", counted(others, "request"));
+        let text = format!("{}: HTTPS tunnels, other content or refused requests", counted(others, "request"));
         rows.insert(rows.len() - 1, ("uncached", text));
     }
     let nodes = &status.site.nodes;
@@ -161,7 +161,7 @@ fn figures(status: &Status) -> Vec<(&'static str, String)> {
         let alive = nodes.iter().filter(|node| node.state == "alive").count();
         let load = nodes.iter().map(|node| node.load).sum::<f64>() / nodes.len() as f64;
         let text =
-            format!("{alive} of {} nodes alive, {} stored, load {}", nodes.len(), bytes(stored), percent(Some(load)));
+            format!("{alive} of {} nodes up, {} cached, load {}", nodes.len(), bytes(stored), percent(Some(load)));
         rows.insert(0, ("site", text));
     }
     let helper = &status.helper;
@@ -169,19 +169,20 @@ fn figures(status: &Status) -> Vec<(&'static str, String)> {
         let left = helper
             .seconds_left
             .map_or_else(String::new, |left| format!(", {} left", duration(Duration::from_secs(left))));
-        rows.push(("helper", format!("{}, {} of {} packages here{left}", helper.doing, helper.present, helper.wanted)));
+        let (doing, present, wanted) = (&helper.doing, helper.present, helper.wanted);
+        rows.push(("prefetch", format!("{doing}, {present} of {wanted} packages cached{left}")));
     }
     rows
 }
 
 fn saved(history: &Kept) -> String {
     let (today, total) = (&history.today, &history.total);
-    format!("{} today{}, {} in all", bytes(today.bytes_saved), time(today), bytes(total.bytes_saved))
+    format!("{} today{}, {} in total", bytes(today.bytes_saved), time(today), bytes(total.bytes_saved))
 }
 
 fn time(sums: &Sums) -> String {
     let time = sums.time_saved().filter(|time| time.as_secs() > 0);
-    time.map_or_else(String::new, |time| format!(" ({} of the uplink)", duration(time)))
+    time.map_or_else(String::new, |time| format!(" ({} of download time)", duration(time)))
 }
 
 fn counted(count: u64, one: &str) -> String {
@@ -212,7 +213,7 @@ fn popular(popular: &Popular) -> String {
         copies => format!(", {copies} copies"),
     };
     let times = if popular.demand < 1.5 { "once".into() } else { format!("{:.0} times", popular.demand) };
-    format!("{:<34} asked for {times}{copies}", fitted(&popular.name, 34))
+    format!("{:<34} requested {times}{copies}", fitted(&popular.name, 34))
 }
 
 fn saving(saving: &Saving) -> String {
@@ -226,15 +227,15 @@ fn client(client: &Client, now: Timestamp) -> String {
 }
 
 fn repository(repo: &Repo, now: Timestamp) -> String {
-    let age = repo.made().map_or_else(String::new, |made| format!(", made {} ago", duration(now.since(made))));
+    let age = repo.made().map_or_else(String::new, |made| format!(", published {} ago", duration(now.since(made))));
     let known = match repo.roots.is_empty() {
-        true => "nothing known yet".to_owned(),
-        false if !repo.is_read() => format!("list of packages not read yet{age}"),
+        true => "no metadata yet".to_owned(),
+        false if !repo.is_read() => format!("package index not read yet{age}"),
         false => format!("{}{age}", counted(repo.packages(), "package")),
     };
     let from = match (&repo.metalink, repo.upstreams.as_slice()) {
         (Some(metalink), mirrors) => {
-            format!("  from {} that {metalink} names", counted(mirrors.len() as u64, "mirror"))
+            format!("  from {} listed by {metalink}", counted(mirrors.len() as u64, "mirror"))
         }
         (None, []) => String::new(),
         (None, [only]) => format!("  from {only}"),

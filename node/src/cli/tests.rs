@@ -18,67 +18,75 @@ fn clap_definition_is_consistent() {
 #[test]
 fn the_help() {
     insta::assert_snapshot!(Arguments::command().term_width(100).render_help(), @r##"
-A handful of ordinary machines act as one mirror of Linux packages
+Cache Linux packages, container images and Python packages for a LAN
 
 Usage: imirror [OPTIONS] <COMMAND>
 
-Commands:
-  run               Run the node in the foreground
-  status            Show what the node holds and does
-  nodes             Show the nodes of the site
-  clients           Show who uses the site, and who is refused
-  why               Say of a package, a file or a URL who has it, where it came from, and why it was
-                    not cached or an old one was sent
-  top               Show the whole site at this terminal, live: `?` says which keys there are
-  site              The site: the nodes that share one token
-  join              Make this machine part of a site
-  install           Install this program as a service, as the packages do, or upgrade it
-  uninstall         Remove what `install` has installed: service, settings, identity and store
-  lookup            Say what a URL is, where it is, and what would happen to a request for it
-  purge             Forget a URL, or with --repo everything below it, at all nodes of the site
-  verify            Read everything that is stored and drop what is damaged
-  drain             Hand over what only this node has, so that it can be stopped without a loss
-  prefetch          The helper: what it has fetched before anybody asked, and what it will
-  config            Print the effective configuration and where each value came from, or check it
-  client-config     Print what to write on a client, or write it: --apply, and --undo takes it back
-  apt-proxy-detect  Print the proxy for apt's Acquire::http::Proxy-Auto-Detect: the node here or one
-                    on this network, else DIRECT
-  squid-config      Print what a Squid needs in its configuration to use the nodes of this site
-  squid-rewrite     For Squid's url_rewrite_program: packages come from the node while it lives
-  squid-store-id    For Squid's store_id_program: one name for a package, whichever mirror has it
-  doctor            Look for what may keep the node from working, and say what to do
-  completions       Print a completion script for a shell
-  man               Print the manual page, or write those of all verbs into a folder
-  help              Print this message or the help of the given subcommand(s)
+Everyday commands:
+  status            Show cache usage, hit rates and current problems
+  top               Monitor the whole site live in the terminal
+  why               Explain how a package, file or URL was served
+  doctor            Diagnose problems and suggest fixes
+  nodes             List the nodes of the site
+  clients           List the clients that were served or refused
+
+Set up nodes and clients:
+  run               Run a node in the foreground
+  install           Install or upgrade imirror as a systemd service
+  uninstall         Remove the service and its data
+  site              Create a site or show its token
+  join              Add this machine to an existing site
+  config            Show or check the configuration
+  client-config     Configure a package manager to use the cache
+
+Manage the cache:
+  lookup            Show the cache state of a URL
+  purge             Remove a URL from the cache on all nodes
+  verify            Check the cache and remove damaged files
+  prefetch          Download packages before clients request them
+  drain             Copy files to other nodes before stopping this one
+
+Integrate with Squid and apt:
+  squid-config      Generate Squid configuration for this site
+  squid-rewrite     Run as Squid's URL rewrite helper
+  squid-store-id    Run as Squid's store ID helper
+  apt-proxy-detect  Find a node for apt's proxy auto-detection
+
+Generate documentation and completions:
+  man               Generate the manual pages
+  completions       Print a shell completion script
+
+Run `imirror help COMMAND` for details and examples.
 
 Options:
-      --log <FILTER>  The log's level: error, warn, info, debug, trace, or a filter such as
-                      `imirror::fetch=debug` [env: IMIRROR_LOG]
-  -h, --help          Print help
-  -V, --version       Print version
-
-Configuration:
-      --config <FILE>          Read this file instead of the default ones [env: IMIRROR_CONFIG]
-      --socket <PATH>          The path of the control socket
-      --listen <ADDRESS:PORT>  Address and port for clients
-      --cache-dir <FOLDER>     Folder of objects and index
-      --state-dir <FOLDER>     Folder of identity, token and access log
-      --cache-size <SIZE>      Most that is stored: `50GiB`, or `80%` of the file system
-      --proxy <URL>            The parent proxy, the only way out then
-      --set <KEY=VALUE>        Any key of the configuration: `--set clients.connect_ports=443,8443`
+      --log <FILTER>           Set the log level: error, warn, info, debug, trace, or a filter such
+                               as `imirror::fetch=debug` [env: IMIRROR_LOG]
+      --config <FILE>          Read this configuration file instead of the default files [env:
+                               IMIRROR_CONFIG]
+      --socket <PATH>          Use the control socket at this path
+      --listen <ADDRESS:PORT>  Listen for clients on this address and port
+      --cache-dir <DIR>        Store the cache in this directory
+      --state-dir <DIR>        Store the node identity, site token and access log in this directory
+      --cache-size <SIZE>      Limit the cache to a size (`50GiB`) or a share of the file system
+                               (`80%`)
+      --proxy <URL>            Send all upstream requests through this proxy
+      --set <KEY=VALUE>        Set any configuration key, for example `--set
+                               clients.connect_ports=443,8443`
+  -h, --help                   Print help
+  -V, --version                Print version
 
 Exit codes:
-  0  done
-  1  failed
-  2  wrong usage or configuration
+  0  success
+  1  failure
+  2  invalid usage or configuration
   3  no node is running
   4  problems were found (doctor, verify, drain, client-config --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml
-  /var/lib/imirror, ~/.local/state/imirror   identity and access log
-  /var/cache/imirror, ~/.cache/imirror       what is stored
-Every key can be set by a variable, too: IMIRROR_CACHE_SIZE, IMIRROR_UPSTREAM_PROXY, …
+  /var/lib/imirror, ~/.local/state/imirror   node identity, site token and access log
+  /var/cache/imirror, ~/.cache/imirror       cache
+Each configuration key also has an environment variable, such as IMIRROR_CACHE_SIZE.
 "##);
 }
 
@@ -149,7 +157,7 @@ fn errors_map_to_their_exit_codes() {
     assert_eq!(exit_code(&error), 3);
     let error = site_addresses(nowhere).unwrap_err();
     assert_eq!(exit_code(&error), 3);
-    assert!(format!("{error:#}").starts_with("say which node: --node HOST:PORT: "), "{error:#}");
+    assert!(format!("{error:#}").starts_with("specify a node with --node HOST:PORT: "), "{error:#}");
     assert_eq!(exit_code(&anyhow::anyhow!("something")), 1);
     assert_eq!(exit_code(&io::Error::from(io::ErrorKind::BrokenPipe).into()), 0);
 }
@@ -177,7 +185,9 @@ fn client_config_validates_the_node_address() {
     };
     assert_eq!(node("lab1").unwrap().as_deref(), Some("lab1:3142"));
     assert_eq!(node("[2001:db8::1]:80").unwrap().as_deref(), Some("[2001:db8::1]:80"));
-    for (wrong, why) in [("", "no name of a host"), ("2001:db8::1", "stands in brackets"), ("lab1:x", "no port")] {
+    for (wrong, why) in
+        [("", "not a valid host name"), ("2001:db8::1", "must be in brackets"), ("lab1:x", "not a valid port")]
+    {
         let error = node(wrong).unwrap_err();
         assert!(error.to_string().contains(why), "{error}");
         assert_eq!(exit_code(&error.into()), 2);
@@ -207,9 +217,9 @@ fn the_end_of_a_drain() {
     let report = Drain { objects: 9, objects_total: 9, handed: 4, left: 0, finished: true };
     assert_eq!(
         screen::drained(&report),
-        "4 handed over; what this node holds, others hold, too: it can be stopped now\n"
+        "4 handed over; all files are also cached on other nodes, so this node can be stopped now\n"
     );
-    insta::assert_snapshot!(screen::drained(&Drain { left: 2, ..report }), @"4 handed over; 2 that nobody else holds or takes are left: they are fetched again when asked for");
+    insta::assert_snapshot!(screen::drained(&Drain { left: 2, ..report }), @"4 handed over; 2 could not be copied to another node and will be downloaded again on request");
     insta::assert_snapshot!(screen::draining(&report), @"9 of 9 files, 4 handed over");
 }
 
@@ -231,11 +241,11 @@ fn the_lookup_screen() {
     insta::assert_snapshot!(screen::lookup(&found, NOW), @r##"
 http://lab1/fedora/vim.rpm
 
-  stored as http://example.org/fedora/vim.rpm
+  cache key http://example.org/fedora/vim.rpm
   class     package
-  here      not stored
-  loading   20.0 MiB of 80.0 MiB, 5.0 MiB/s from upstream example.org, 3 readers  http://example.org/fedora/kernel-core-7.0.rpm
-  would be  joined to the download under way
+  this node not cached
+  download  20.0 MiB of 80.0 MiB, 5.0 MiB/s from upstream example.org, 3 readers  http://example.org/fedora/kernel-core-7.0.rpm
+  next time joined to the download under way
   source    http://example.org/fedora/vim.rpm
 "##);
     found.key = found.url.clone();
@@ -259,13 +269,13 @@ http://lab1/fedora/vim.rpm
 http://lab1/fedora/vim.rpm
 
   class     package
-  here      1.4 MiB in memory and on disk, BLAKE3 af1349b9
-  age       stored 1 d 2 h ago, confirmed 1 min 30 s ago
+  this node 1.4 MiB in memory and on disk, BLAKE3 af1349b9
+  age       cached 1 d 2 h ago, revalidated 1 min 30 s ago
   digest    sha256:00ff
-  repo      the current generation names sha256:00ff, and what is here is that
+  repo      the current metadata lists sha256:00ff; the cached file matches
             http://example.org/fedora/repodata/repomd.xml
-  asked for 3 times in the last weeks, in any version
-  would be  joined to the download under way
+  requested 3 times in recent weeks, counting all versions
+  next time joined to the download under way
   source    http://example.org/fedora/vim.rpm
 "##);
 }
@@ -343,13 +353,13 @@ upstreams = ["http://example.org/suse"] # environment IMIRROR_REPOS_SUSE_UPSTREA
 #[test]
 fn verify_results_sizes_and_durations_are_formatted() {
     let good = Verify { objects: 3, objects_total: 3, bytes: 5 << 20, dropped: 0, finished: true, failed: false };
-    assert_eq!(screen::verify(&good), "3 objects, 5.0 MiB read: all are as they were stored\n");
+    assert_eq!(screen::verify(&good), "3 objects, 5.0 MiB read: no damage found\n");
     assert!(screen::verify(&Verify { dropped: 2, ..good }).contains("2 were damaged or missing"));
-    assert!(screen::verify(&Verify { failed: true, ..good }).contains("the node's log says why"));
+    assert!(screen::verify(&Verify { failed: true, ..good }).contains("see the node's log"));
     let half = Verify { objects: 1, dropped: 1, ..good };
     assert_eq!(screen::verifying(&half), "1 of 3 objects, 5.0 MiB read, 1 damaged");
-    assert!(screen::checked(&[]).contains("there is no file"));
-    assert!(screen::checked(&["/a".into(), "/b".into()]).ends_with("right: /a, /b\n"));
+    assert!(screen::checked(&[]).contains("No file was found"));
+    assert!(screen::checked(&["/a".into(), "/b".into()]).ends_with("valid: /a, /b\n"));
     for (bytes, text) in
         [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (50 << 30, "50.0 GiB"), (u64::MAX, "16.0 EiB")]
     {
@@ -372,7 +382,7 @@ fn the_site_screen() {
     // Mask the digest in the snapshot, because it changes whenever the script does.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();
     insta::assert_snapshot!(line.replace(digest, "00ff"));
-    insta::assert_snapshot!(site::show(loaded(vec![])).unwrap_err().to_string(), @"this machine is in no site yet: start the node, or type `imirror site new` or `imirror join TOKEN`");
+    insta::assert_snapshot!(site::show(loaded(vec![])).unwrap_err().to_string(), @"this machine does not belong to a site yet. Start the node, or run `imirror site new` or `imirror join TOKEN`.");
 }
 
 #[test]

@@ -33,11 +33,11 @@ pub(super) fn proxy(written: &mut Written, here: &Surroundings) -> Vec<String> {
 fn usable(name: &str, written: &mut Written, here: &Surroundings) -> Option<String> {
     let found = url(here.variable(name)?);
     let warning = match &found {
-        Ok(url) if is_this_node(url, written) => "names this node itself: it is for its clients".to_owned(),
+        Ok(url) if is_this_node(url, written) => "points to this node itself".to_owned(),
         Ok(_) => return found.ok(),
         Err(why) => why.clone(),
     };
-    written.warnings.push(format!("{name} {warning}; the node does not use it"));
+    written.warnings.push(format!("{name} {warning}, so the node ignores it"));
     None
 }
 
@@ -50,7 +50,7 @@ fn url(text: &str) -> Result<String, String> {
         "https" => ("https", 443),
         _ => {
             let other = scheme.escape_debug();
-            return Err(format!("names a proxy by {other}://, and only http:// and https:// are supported"));
+            return Err(format!("uses {other}://, but only http:// and https:// proxies are supported"));
         }
     };
     let authority = rest.split('/').next().unwrap_or_default();
@@ -58,7 +58,7 @@ fn url(text: &str) -> Result<String, String> {
     let has_port = host.rsplit(']').next().unwrap_or_default().contains(':');
     let port = if has_port { String::new() } else { format!(":{default_port}") };
     let url = format!("{scheme}://{authority}{port}");
-    units::parent_proxy(&url).map(|_| url).ok_or_else(|| "is not the URL of a proxy".into())
+    units::parent_proxy(&url).map(|_| url).ok_or_else(|| "is not a valid proxy URL".into())
 }
 
 /// Returns whether the proxy URL points at this node. That happens when the node is started from a shell that is set up
@@ -90,11 +90,11 @@ mod tests {
             ("https://proxy.example.org", Ok("https://proxy.example.org:443")),
             (
                 "socks5h://user:pass@proxy.example.org",
-                Err("names a proxy by socks5h://, and only http:// and https:// are supported"),
+                Err("uses socks5h://, but only http:// and https:// proxies are supported"),
             ),
-            ("http://", Err("is not the URL of a proxy")),
+            ("http://", Err("is not a valid proxy URL")),
             ("none", Ok("http://none:1080")),
-            ("http://a b", Err("is not the URL of a proxy")),
+            ("http://a b", Err("is not a valid proxy URL")),
         ] {
             assert_eq!(url(text).as_deref().map_err(String::as_str), expected, "{text}");
         }

@@ -27,9 +27,10 @@ pub fn all() -> impl Iterator<Item = &'static Key> {
 /// Generates the example configuration file, which lists every key with its help text and default, commented out.
 pub fn example_file() -> String {
     let mut file = "\
-# Configuration of imirror. Nothing has to be set: each line below is a default or, where the key is unset by default, an example.
-# Take the \"#\" off a line to change it. \"imirror config check\" finds mistakes, \"imirror config\" shows the values in force.
-# Files conf.d/*.toml beside this one are read after it. Changes count after: systemctl restart imirror
+# imirror configuration. Every key is optional. Each setting below shows its default, or an example if it has none.
+# To change a setting, remove the leading \"#\", edit the value and run \"systemctl restart imirror\".
+# \"imirror config check\" reports errors, and \"imirror config\" shows the effective values.
+# Files that match conf.d/*.toml in this directory are read after this file.
 "
     .to_owned();
     for keys in SECTIONS {
@@ -39,7 +40,7 @@ pub fn example_file() -> String {
     }
     let _ = write!(
         file,
-        "\n# A repository with a name of its own, here at http://NODE:3142/fedora/. There may be many.\n#[repos.fedora]\n{}",
+        "\n# A named repository. This example is served at http://NODE:3142/fedora/. Add one section for each repository.\n#[repos.fedora]\n{}",
         lines(Repo::KEYS)
     );
     file

@@ -113,7 +113,7 @@ fn default_cache_size(written: &mut Written) {
     let Some(space) = Path::new(&dir).ancestors().find_map(|folder| disk::space(folder).ok()) else { return };
     let most = space.total / 100 * DEFAULT_PERCENT_MAX;
     if is_default && units::size(&default).is_some_and(|bytes| bytes > most) {
-        let origin = Origin::Derived(format!("{default}, here {DEFAULT_PERCENT_MAX} % of the file system"));
+        let origin = Origin::Derived(format!("{default}, limited to {DEFAULT_PERCENT_MAX} % of the file system"));
         written.set("cache_size", Value::Text(units::show_size(most >> 20 << 20)), origin);
     }
 }
@@ -134,14 +134,14 @@ fn read_token(written: &mut Written) -> Result<Option<Token>, Problem> {
         (None, Some((state, origin))) => (Path::new(&state).join("token"), origin),
         (None, None) => return Ok(None),
     };
-    let problem = |why: String| Problem { origin, what: format!("the site's token {}: {why}", path.display()) };
+    let problem = |why: String| Problem { origin, what: format!("site token file {}: {why}", path.display()) };
     match read_secret(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && named.is_none() => Ok(None),
         Err(error) => Err(problem(format!("cannot be read: {error}"))),
         Ok((token, _)) if token.is_empty() => Err(problem("the file is empty".into())),
         Ok((token, is_private)) => {
             if !is_private {
-                written.warnings.push(format!("other users can read the token: chmod 600 {}", path.display()));
+                written.warnings.push(format!("other users can read the token. Run: chmod 600 {}", path.display()));
             }
             Token::parse(&token).map(Some).map_err(|bad| problem(bad.to_string()))
         }
@@ -157,7 +157,7 @@ fn missing_keyrings(written: &Written, config: &Config) -> Vec<String> {
         let key = format!("repos.{name}.keyring");
         let origin = &written.settings.get(&key)?.origin;
         Some(format!(
-            "{origin}: `{key}` = {:?}: {error}; what it has to vouch for is not served",
+            "{origin}: `{key}` = {:?}: {error}. Metadata that needs this keyring will not be served.",
             path.display().to_string()
         ))
     };
@@ -168,7 +168,7 @@ fn missing_keyrings(written: &Written, config: &Config) -> Vec<String> {
 fn read_secret(path: &Path) -> io::Result<(String, bool)> {
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() || metadata.len() > TOKEN_FILE_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is no small file"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "not a regular file, or too large"));
     }
     let text = std::fs::read_to_string(path)?;
     Ok((text.trim().to_owned(), metadata.permissions().mode() & 0o077 == 0))
@@ -210,7 +210,7 @@ fn shown(written: &Written, config: &Config) -> Vec<Shown> {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the configuration is wrong")?;
+        f.write_str("the configuration is invalid")?;
         self.0.iter().try_for_each(|problem| write!(f, "\n  {problem}"))
     }
 }

@@ -31,21 +31,23 @@ pub use surroundings::Surroundings;
 section! {
     /// The complete configuration. Every key is optional.
     pub struct Config in "" {
-        /// Name of this node in its answers, in logs and on the page (default: the host name).
+        /// The name of this node in response headers, logs and the web UI (default: the host name).
         name: String = unset like "lab1",
-            |key| key.text(units::node_name, "letters, digits, `-`, `_` and `.`, at most 63");
-        /// Address for clients (TCP) and for other nodes (UDP). Where systemd's imirror.socket is enabled, clients connect to that
-        /// socket's address instead.
+            |key| key.text(units::node_name, "at most 63 letters, digits, `-`, `_` or `.`");
+        /// The address to listen on for clients (TCP) and other nodes (UDP). If the systemd unit imirror.socket is
+        /// enabled, clients connect to the address of that socket instead.
         listen: SocketAddr = "[::]:3142", Field::address;
-        /// Folder for the site's token, this node's identity and its access log. Any other folder needs ReadWritePaths= in a drop-in of
-        /// the unit: systemctl edit imirror
+        /// The directory for the site token, node identity and access log. If you change it, add the new directory to
+        /// ReadWritePaths= with "systemctl edit imirror".
         state_dir: PathBuf = unset like "/var/lib/imirror", Field::folder;
-        /// Folder for the cache. Any other folder needs the same.
+        /// The cache directory. If you change it, add the new directory to ReadWritePaths= with
+        /// "systemctl edit imirror".
         cache_dir: PathBuf = unset like "/var/cache/imirror", Field::folder;
-        /// Maximum size of the cache, or "80%" of the file system. A twentieth of the file system always stays free.
+        /// The maximum size of the cache, or a share of the file system such as "80%". The node always leaves 5% of the
+        /// file system free.
         cache_size: CacheSize = "50GiB",
             |key| key.text(units::cache_size, "a size such as \"50GiB\", or \"80%\" of the file system");
-        /// Memory for small objects that clients often ask for.
+        /// The amount of memory used to cache small, frequently requested files.
         memory_size: u64 = "256MiB", Field::size;
     }
     also {
@@ -67,14 +69,14 @@ section! {
 section! {
     /// Settings for joining a site, which is a cluster of nodes that share a token.
     pub struct Site in "site." {
-        /// The secret that nodes of one site share. "imirror join" is the easier way to set it.
+        /// The secret that all nodes of a site share. It is usually easier to set it with "imirror join".
         // `load` parses the token separately, because an invalid one must stop the node but not the other subcommands.
         token: Option<Token> = unset like "im1...", |_| Ok(None);
-        /// A file with the token, readable only by the user imirror.
+        /// A file that contains the token. Only the user imirror should be able to read it.
         token_file: Option<PathBuf> = unset like "/etc/imirror/token", |_| Ok(None);
-        /// Find other nodes by multicast DNS.
+        /// Discover other nodes with multicast DNS.
         mdns: bool = true, Field::flag;
-        /// Nodes that multicast does not reach: ["10.0.0.12:3142"].
+        /// Addresses of nodes that multicast DNS cannot discover, for example ["10.0.0.12:3142"].
         seeds: Vec<String> = [], |key| key.each(
             |text| units::seed(text).map(|_| text.to_owned()),
             "another node's host and port such as \"lab2.example.org:3142\" or \"[2001:db8::2]:3142\"",
@@ -85,13 +87,13 @@ section! {
 section! {
     /// Access control for clients.
     pub struct Clients in "clients." {
-        /// Networks that are served. "private" stands for loopback, RFC 1918, unique local and link-local addresses, 100.64.0.0/10, and the
-        /// networks that this machine is in.
+        /// The networks that can use this node. "private" includes loopback, RFC 1918, unique local and link-local
+        /// addresses, 100.64.0.0/10, and the networks that this machine is directly connected to.
         allow: Vec<ClientNetwork> = ["private"], |key| Ok(key.each(
             units::client_networks,
             "\"private\", an address or a network such as \"192.0.2.0/24\"",
         )?.concat());
-        /// Ports that clients may reach by CONNECT. Such connections are not cached.
+        /// The ports to which clients can open CONNECT tunnels. Tunnelled traffic is not cached.
         connect_ports: Vec<u16> = [443, 8443], Field::ports;
     }
 }
@@ -99,17 +101,18 @@ section! {
 section! {
     /// Settings for connections to upstream servers.
     pub struct Upstream in "upstream." {
-        /// Parent proxy for everything that the node fetches (default: http_proxy, https_proxy and no_proxy of the environment).
+        /// Send all upstream requests through this proxy (default: the environment variables http_proxy, https_proxy
+        /// and no_proxy).
         proxy: Option<ParentProxy> = unset like "http://squid.example.org:3128",
-            |key| key.secret(units::parent_proxy, "one proxy, as \"http://HOST:PORT\", \"https://HOST:PORT\" or \
-                \"http://USER:PASSWORD@HOST:PORT\". Of a PAC file write the one that stands in it behind `PROXY`; of two proxies the first, or \
-                a name that leads to both");
-        /// Servers on loopback or link-local addresses that clients may use through the node: ["127.0.0.1:8080"].
+            |key| key.secret(units::parent_proxy, "a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \
+             \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows \
+             `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both");
+        /// Loopback or link-local servers that clients can reach through the node, for example ["127.0.0.1:8080"].
         allow: Vec<AllowedDestination> = [], |key| key.each(
             units::destination,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
         );
-        /// Limit for downloads of the whole site, such as "10MiB/s"; "0" is no limit.
+        /// The bandwidth limit for upstream downloads of the whole site, such as "10MiB/s". "0" means no limit.
         rate_limit: Option<u64> = "0", Field::rate;
     }
     also {
@@ -122,13 +125,15 @@ section! {
 section! {
     /// Settings for how long cached responses are served without revalidation.
     pub struct Freshness in "freshness." {
-        /// Metadata is revalidated for each request, or at most once in a time such as "60s".
+        /// How often to revalidate repository metadata: on every request ("revalidate"), or at most once in a period
+        /// such as "60s".
         metadata: Window = "revalidate",
             |key| key.text(units::mutable_window, "\"revalidate\" or a duration such as \"60s\"");
-        /// The same for packages; "immutable" never asks again.
+        /// How often to revalidate packages: "revalidate", a period such as "60s", or never ("immutable").
         package: Window = "revalidate",
             |key| key.text(units::window, "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
-        /// Everything else is passed on uncached, or cached as RFC 9111 permits a shared cache: "rfc9111".
+        /// How to handle all other content: forward it without caching ("pass"), or cache it under the RFC 9111 rules
+        /// for shared caches ("rfc9111").
         other: Other = "pass", |key| key.text(units::other, "\"pass\" or \"rfc9111\"");
     }
 }
@@ -138,10 +143,10 @@ section! {
     pub struct Replication in "replication." {
         /// Copy popular packages to other nodes.
         enabled: bool = true, Field::flag;
-        /// Number of nodes that have a copy, the first one included.
+        /// The maximum number of nodes to replicate a package to, including the node that downloaded it.
         max_copies: u8 = 3,
             |key| key.number(|copies| u8::try_from(copies).ok().filter(|copies| *copies > 0), "a number from 1 to 255");
-        /// Limit for such copies; "0" is no limit.
+        /// The bandwidth limit for replication. "0" means no limit.
         rate_limit: Option<u64> = "50MiB/s", Field::rate;
     }
 }
@@ -149,20 +154,20 @@ section! {
 section! {
     /// Settings for the prefetcher, which downloads packages before clients request them.
     pub struct Prefetcher in "helper." {
-        /// Fetch new versions before a client asks for them.
+        /// Enable the prefetcher, which downloads packages before clients request them.
         enabled: bool = false, Field::flag;
-        /// New versions of the packages that clients use.
+        /// Prefetch new versions of the packages that clients use.
         popular: bool = true, Field::flag;
-        /// These packages too, with their dependencies: ["vlc", "gstreamer*"].
-        prepopulate: Vec<String> = [], |key| key.each(|text| Some(text.to_owned()), "names of packages");
-        /// How often to look for new metadata.
+        /// Also prefetch these packages and their dependencies, for example ["vlc", "gstreamer*"].
+        prepopulate: Vec<String> = [], |key| key.each(|text| Some(text.to_owned()), "package names");
+        /// How often to check repositories for new metadata.
         interval: Duration = "1h",
             |key| key.text(units::some_duration, "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
-        /// Only at these hours of the local day (default: at any hour). An end before the start passes midnight.
+        /// Prefetch only during these hours, in local time (default: at any time). The period can span midnight.
         // The start and the end are stored as minutes since midnight.
         window: Option<(u16, u16)> = unset like "01:00-06:00",
-            |key| key.optional(units::day_window, "two times of the day such as \"01:00-06:00\"");
-        /// Limit for such downloads; "0" is no limit.
+            |key| key.optional(units::day_window, "a time range such as \"01:00-06:00\"");
+        /// The bandwidth limit for prefetching. "0" means no limit.
         rate_limit: Option<u64> = "2MiB/s", Field::rate;
     }
 }
@@ -170,7 +175,7 @@ section! {
 section! {
     /// Settings for ICP, which lets a Squid query whether the site has a file.
     pub struct Icp in "icp." {
-        /// Address at which the node answers ICP queries of a Squid (default: none).
+        /// The address to listen on for ICP queries from Squid (default: ICP is disabled).
         listen: Option<SocketAddr> = unset like "0.0.0.0:3130", Field::optional_address;
     }
 }
@@ -179,15 +184,17 @@ section! {
     /// Settings for running nodes in front of a central proxy such as Squid. Clients that are configured for that proxy
     /// get packages from the site, and all other requests are relayed to the proxy.
     pub struct CentralProxy in "central_proxy." {
-        /// Address at which clients look for their proxy (default: none). Its name has to lead to the nodes then.
+        /// The address on which the node accepts clients in place of your central proxy (default: disabled). The proxy
+        /// host name that clients use must resolve to the nodes.
         listen: Option<SocketAddr> = unset like "[::]:3128", Field::optional_address;
-        /// The central proxy itself. "imirror squid-config --kind front" prints the lines that a Squid needs.
+        /// The address of the central proxy. "imirror squid-config --kind front" prints the matching Squid
+        /// configuration.
         address: Option<HostPort> = unset like "squid.example.org:3129",
             |key| key.optional(units::proxy_address, "a host and port such as \"squid.example.org:3129\"");
-        /// How it learns the addresses of clients: by the "proxy-protocol", or by the field "x-forwarded-for".
+        /// How the node passes client addresses to the central proxy: "proxy-protocol" or "x-forwarded-for".
         client_address: ClientAddress = "proxy-protocol",
             |key| key.text(units::client_address, "\"proxy-protocol\" or \"x-forwarded-for\"");
-        /// Packages, too, are only for clients that the central proxy knows.
+        /// Serve packages only to clients that the central proxy accepts.
         login_for_packages: bool = false, Field::flag;
     }
 }
@@ -197,8 +204,12 @@ impl CentralProxy {
     fn read_whole(written: &mut Written) -> Result<Self, Wrong> {
         let read = Self::read(written, "")?;
         let (key, what) = match (read.listen, &read.address) {
-            (Some(_), None) => ("central_proxy.listen", "`address` is missing: that of the central proxy itself"),
-            (None, Some(_)) => ("central_proxy.address", "`listen` is missing: where clients look for the proxy"),
+            (Some(_), None) => {
+                ("central_proxy.listen", "`address` is missing; set it to the address of the central proxy")
+            }
+            (None, Some(_)) => {
+                ("central_proxy.address", "`listen` is missing; set it to the address that clients use as their proxy")
+            }
             _ => return Ok(read),
         };
         Err(written.complain(key, format!("[central_proxy]: {what}")))
@@ -208,7 +219,7 @@ impl CentralProxy {
 section! {
     /// Settings for the access log.
     pub struct Log in "log." {
-        /// Format of access.log in the state folder: squid, combined, json or off.
+        /// The format of access.log in the state directory: "squid", "combined", "json" or "off".
         access: AccessLog = "squid",
             |key| key.text(units::access_log, "\"squid\", \"combined\", \"json\" or \"off\"");
     }
@@ -217,20 +228,21 @@ section! {
 section! {
     /// A named repository, which the node serves at `http://NODE:3142/NAME/`.
     pub struct Repo in "" {
-        /// Base URLs of its mirrors, tried in this order. A download that breaks off resumes at the next one.
+        /// The base URLs of the repository's mirrors, in order of preference. An interrupted download resumes from the
+        /// next mirror.
         // The URLs are stored without a trailing slash. The list is empty if `metalink` supplies the mirrors.
         upstreams: Vec<String> = unset like ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"],
             |key| key.each(
                 units::base_url,
-                "base URLs such as \"https://example.org/fedora\", without user or query; a port is at most 65535",
+                "base URLs such as \"https://example.org/fedora\", with a valid port and no user name or query string",
             );
-        /// Or a list of mirrors, which is fetched every hour.
+        /// The URL of a mirror list to use instead of "upstreams". The list is refreshed every hour.
         metalink: Option<String> = unset like "https://mirrors.example.org/metalink?repo=fedora-42&arch=x86_64",
             |key| key.optional(
                 units::http_url,
-                "a URL such as \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without user",
+                "a URL such as \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without a user name",
             );
-        /// OpenPGP keys. Metadata that none of them has signed is never served (needs gpgv or sqv).
+        /// A file of OpenPGP keys. Metadata is served only if one of these keys signed it. Requires gpgv or sqv.
         keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", Field::file;
     }
 }
@@ -247,14 +259,16 @@ impl Repo {
         let (upstreams, metalink) = (format!("repos.{name}.upstreams"), format!("repos.{name}.metalink"));
         let has_upstreams = written.settings.contains_key(&upstreams);
         if !units::is_repo_name(name) {
-            let what = format!("[repos.{name}]: a name has letters, digits, `-`, `_` and `+` only, and is not `HTTPS`");
+            let what = format!(
+                "[repos.{name}]: a repository name can contain only letters, digits, `-`, `_` and `+`, and cannot be `HTTPS`"
+            );
             return Err(written.complain(if has_upstreams { &upstreams } else { &metalink }, what));
         }
         let repo = Self::read(written, &format!("repos.{name}."))?;
         let (key, what) = match (&repo.metalink, has_upstreams) {
-            (Some(_), true) => (metalink, "`metalink` names the mirrors; `upstreams` cannot stand beside it"),
+            (Some(_), true) => (metalink, "set either `metalink` or `upstreams`, not both"),
             (None, _) if repo.upstreams.is_empty() => {
-                (upstreams, "`upstreams` must name at least one mirror, or `metalink` a list of them")
+                (upstreams, "`upstreams` must list at least one mirror, unless `metalink` is set")
             }
             _ => return Ok(repo),
         };

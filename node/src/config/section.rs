@@ -186,16 +186,16 @@ impl<'a> Field<'a> {
     }
 
     pub(super) fn folder(&mut self) -> Result<PathBuf, Wrong> {
-        self.text(units::folder, "the path of a folder such as \"/srv/imirror\", without `~`")
+        self.text(units::folder, "a directory path such as \"/srv/imirror\", without `~`")
     }
 
     /// Parses an optional absolute file path.
     pub(super) fn file(&mut self) -> Result<Option<PathBuf>, Wrong> {
-        self.optional(units::file, "an absolute path of a file")
+        self.optional(units::file, "an absolute file path")
     }
 
     pub(super) fn size(&mut self) -> Result<u64, Wrong> {
-        self.text(units::size, "a size with its unit such as \"50GiB\" or \"200MB\"")
+        self.text(units::size, "a size with a unit, such as \"50GiB\" or \"200MB\"")
     }
 
     pub(super) fn rate(&mut self) -> Result<Option<u64>, Wrong> {

@@ -82,7 +82,7 @@ impl Written {
             Ok(table) => file.table("", table.get_ref()),
             Err(error) => {
                 let at = error.span().map_or(text.len(), |span| span.start);
-                let mut what = format!("not TOML: {}", error.message().lines().collect::<Vec<_>>().join(", "));
+                let mut what = format!("invalid TOML: {}", error.message().lines().collect::<Vec<_>>().join(", "));
                 if let Some(key) =
                     error.span().and_then(|key| text.get(key)).filter(|_| what.ends_with("duplicate key"))
                 {
@@ -91,7 +91,7 @@ impl Written {
                 let before = text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |end| end + 1);
                 if text[before..].lines().next().is_some_and(|line| line.contains(['“', '”', '„', '‘', '’']))
                 {
-                    what += "; the line has curly quotes: write \" instead";
+                    what += "; the line has curly quotes, so replace them with \"";
                 }
                 file.problem(at, what);
             }
@@ -117,7 +117,7 @@ impl Written {
         let name = variable.strip_prefix("IMIRROR_REPOS_").and_then(|rest| rest.rsplit_once('_'));
         match name.map(|(repo, key)| format!("repos.{}.{}", repo.to_lowercase(), key.to_lowercase())) {
             Some(key) if keys::find(&key).is_some() => self.read_text(&key, text, Origin::Variable(variable.into())),
-            _ => self.warnings.push(format!("{variable} is no variable of imirror's; it has no effect")),
+            _ => self.warnings.push(format!("ignoring the unknown environment variable {variable}")),
         }
     }
 
@@ -126,7 +126,7 @@ impl Written {
         let Some(key) = keys::find(name) else {
             let what = match &keys::of_section(name)[..] {
                 [] => unknown(name),
-                keys => format!("`{name}` is a section; its keys: {}", keys.join(", ")),
+                keys => format!("`{name}` is a section, not a key. Its keys are: {}", keys.join(", ")),
             };
             return self.problems.push(Problem { origin, what });
         };
@@ -158,7 +158,7 @@ impl File<'_> {
             };
             match value.get_ref() {
                 _ if section == "repos" && name.get_ref().contains('.') => {
-                    self.problem(at, format!("`{full}`: a repository's name has no dot"));
+                    self.problem(at, format!("`{full}`: a repository name cannot contain a dot"));
                 }
                 DeValue::Table(inner) if full == "repos" || section == "repos" || keys::is_section(&full) => {
                     if section == "repos" {
@@ -175,9 +175,10 @@ impl File<'_> {
     fn setting(&mut self, name: &str, value: &DeValue<'_>, at: usize) {
         let Some(key) = keys::find(name) else {
             let is_section = !keys::of_section(name).is_empty();
-            let mut what = if is_section { format!("`{name}` is a section: [{name}]") } else { unknown(name) };
+            let mut what =
+                if is_section { format!("`{name}` is a section, so write it as [{name}]") } else { unknown(name) };
             if keys::nearest(name).is_some_and(|key| name.split_once('.').is_some_and(|(_, last)| last == key)) {
-                what += " It stands above the first [section]";
+                what += " Move it above the first [section]";
             }
             return self.problem(at, what);
         };
@@ -213,10 +214,10 @@ fn unknown(name: &str) -> String {
 
 fn expected(kind: Kind) -> &'static str {
     match kind {
-        Kind::Text => "a text in quotes",
+        Kind::Text => "a quoted string",
         Kind::Number => "a number",
         Kind::Flag => "true or false",
-        Kind::Texts => "a list of texts, [\"…\", \"…\"]",
+        Kind::Texts => "a list of strings, [\"…\", \"…\"]",
         Kind::Numbers => "a list of numbers, [1, 2]",
     }
 }
@@ -313,20 +314,20 @@ mod tests {
                 "# é\nconnect_ports = [1]",
                 "imirror.toml:2: unknown key `connect_ports`; did you mean `clients.connect_ports`?",
             ),
-            ("name = 1", "imirror.toml:1: `name`: expected a text in quotes, found integer"),
+            ("name = 1", "imirror.toml:1: `name`: expected a quoted string, found integer"),
             (
                 "[clients]\nallow = [\"a\", 1]",
-                "imirror.toml:2: `clients.allow`: expected a list of texts, [\"…\", \"…\"], found array",
+                "imirror.toml:2: `clients.allow`: expected a list of strings, [\"…\", \"…\"], found array",
             ),
             (
                 "[upstream]\ncache_size = \"5GiB\"",
-                "imirror.toml:2: unknown key `upstream.cache_size`; did you mean `cache_size`? It stands above the first [section]",
+                "imirror.toml:2: unknown key `upstream.cache_size`; did you mean `cache_size`? Move it above the first [section]",
             ),
-            ("clients = 5", "imirror.toml:1: `clients` is a section: [clients]"),
-            ("[name]\nx = 1", "imirror.toml:1: `name`: expected a text in quotes, found table"),
+            ("clients = 5", "imirror.toml:1: `clients` is a section, so write it as [clients]"),
+            ("[name]\nx = 1", "imirror.toml:1: `name`: expected a quoted string, found table"),
             ("[quux]\nx = 1", "imirror.toml:1: unknown key `quux`; `imirror config` lists all keys"),
-            ("[repos]\nfedora = 1", "imirror.toml:2: `repos.fedora` is a section: [repos.fedora]"),
-            ("[repos.\"a.b\"]\nupstreams = []", "imirror.toml:1: `repos.a.b`: a repository's name has no dot"),
+            ("[repos]\nfedora = 1", "imirror.toml:2: `repos.fedora` is a section, so write it as [repos.fedora]"),
+            ("[repos.\"a.b\"]\nupstreams = []", "imirror.toml:1: `repos.a.b`: a repository name cannot contain a dot"),
             (
                 "[repos.a]\nupstream = []",
                 "imirror.toml:2: unknown key `repos.a.upstream`; did you mean `repos.a.upstreams`?",
@@ -335,27 +336,30 @@ mod tests {
             assert_eq!(problems(text), [problem], "{text:?}");
         }
         assert!(
-            problems("\nname = \"x")[0].starts_with("imirror.toml:2: not TOML: "),
+            problems("\nname = \"x")[0].starts_with("imirror.toml:2: invalid TOML: "),
             "{:?}",
             problems("\nname = \"x")
         );
         for text in ["# é\nname = “lab1”", "# é\n[clients]\nallow = [”private”]\n"] {
             let said = &problems(text)[0];
-            assert!(said.contains("not TOML") && said.ends_with("has curly quotes: write \" instead"), "{said}");
+            assert!(
+                said.contains("invalid TOML") && said.ends_with("has curly quotes, so replace them with \""),
+                "{said}"
+            );
         }
         assert!(!problems("# “x”\nname = x")[0].contains("curly"));
-        assert_eq!(problems("name = \"a\"\nname = \"b\""), ["imirror.toml:2: not TOML: duplicate key `name`"]);
-        assert_eq!(problems("[log]\n[log]"), ["imirror.toml:2: not TOML: duplicate key `log`"]);
+        assert_eq!(problems("name = \"a\"\nname = \"b\""), ["imirror.toml:2: invalid TOML: duplicate key `name`"]);
+        assert_eq!(problems("[log]\n[log]"), ["imirror.toml:2: invalid TOML: duplicate key `log`"]);
         assert_eq!(problems("a = 1\nb = 2\n").len(), 2, "all are reported at once");
     }
 
     #[test]
     fn setting_a_section_name_lists_its_keys() {
         for (name, problem) in [
-            ("log", "flag --set: `log` is a section; its keys: log.access"),
+            ("log", "flag --set: `log` is a section, not a key. Its keys are: log.access"),
             (
                 "repos.a",
-                "flag --set: `repos.a` is a section; its keys: repos.a.upstreams, repos.a.metalink, repos.a.keyring",
+                "flag --set: `repos.a` is a section, not a key. Its keys are: repos.a.upstreams, repos.a.metalink, repos.a.keyring",
             ),
             ("lag", "flag --set: unknown key `lag`; did you mean `log`?"),
         ] {
@@ -387,7 +391,7 @@ mod tests {
         );
         assert_eq!(shown("site.mdns"), "false (flag --set)");
         assert_eq!(shown("listen"), "\"[::]:3142\" (default)");
-        assert_eq!(written.warnings, ["IMIRROR_X is no variable of imirror's; it has no effect"]);
+        assert_eq!(written.warnings, ["ignoring the unknown environment variable IMIRROR_X"]);
         assert_eq!(written.problems, []);
     }
 

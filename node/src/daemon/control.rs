@@ -19,18 +19,21 @@ use crate::server::pages::{self, Reader};
 pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).with_context(|| {
-            format!("cannot make {}: choose another place with --socket or IMIRROR_SOCKET", folder.display())
+            format!("cannot create {}. Choose another path with --socket or IMIRROR_SOCKET", folder.display())
         })?;
     }
     // Another node can be using this socket even if it has different state and cache directories.
     anyhow::ensure!(
         std::os::unix::net::UnixStream::connect(path).is_err(),
-        "another imirror answers at the control socket {}: choose another with --socket or IMIRROR_SOCKET",
+        "another imirror is using the control socket {}. Choose another path with --socket or IMIRROR_SOCKET",
         path.display()
     );
     let _ = std::fs::remove_file(path);
     net::listen_unix(path).with_context(|| {
-        format!("cannot make the control socket {}: choose another with --socket or IMIRROR_SOCKET", path.display())
+        format!(
+            "cannot create the control socket {}. Choose another path with --socket or IMIRROR_SOCKET",
+            path.display()
+        )
     })
 }
 

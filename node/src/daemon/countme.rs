@@ -82,14 +82,14 @@ impl Census {
         let (known, upstreams, file) = (self.known.clone(), self.upstreams.clone(), self.file.clone());
         tasks::spawn("countme", async move {
             if let Err(fault) = upstreams.fetch(request).await {
-                tracing::debug!(%fault, "a client could not be counted");
+                tracing::debug!(%fault, "cannot forward a client's countme request");
                 // Revert the entry, so that the client is counted on its next request.
                 let last = before.map_or(0, |weeks| weeks.last);
                 open(&known).entry(key).and_modify(|weeks| weeks.last = last);
             }
             let text = written(&open(&known));
             if let Ok(Err(error)) = tasks::blocking("countme", move || write(&file, &text)).await {
-                tracing::warn!(%error, "who was counted could not be written down");
+                tracing::warn!(%error, "cannot save the countme state");
             }
             drop(permit);
         });

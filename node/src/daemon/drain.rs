@@ -128,7 +128,7 @@ impl Leaving {
                 }
             });
             if let Err(fault) = told {
-                tracing::error!(%fault, "not all that is stored could be offered to others");
+                tracing::error!(%fault, "the drain could not offer all cached files to other nodes");
             }
         });
         keys

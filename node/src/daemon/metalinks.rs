@@ -154,13 +154,13 @@ impl Metalinks {
         attempts.last = Some(self.clock.now());
         match fetched {
             Ok(list) => {
-                tracing::debug!(%url, mirrors = list.mirrors.len(), "the list of mirrors has come");
+                tracing::debug!(%url, mirrors = list.mirrors.len(), "downloaded the mirror list");
                 attempts.failures = 0;
                 self.save(url, &list).await;
                 repo.use_list(list);
             }
             Err(fault) => {
-                tracing::warn!(%url, %fault, "cannot get a list of mirrors; the last one stays in use");
+                tracing::warn!(%url, %fault, "cannot download the mirror list; keeping the previous one");
                 attempts.failures = attempts.failures.saturating_add(1);
                 repo.lacks_list(fault);
             }
@@ -185,7 +185,7 @@ impl Metalinks {
         let (document, end) = answer.body.read(DOCUMENT_MAX).await;
         end?;
         metalink::read(&document).map_err(|e| {
-            let detail = format!("as a list of mirrors it is of no use: {e}").into();
+            let detail = format!("invalid mirror list: {e}").into();
             Fault::new(Cause::Malformed { host, detail })
         })
     }
@@ -218,7 +218,7 @@ impl Metalinks {
             sweep(&folder, &known)
         });
         if let Ok(Err(error)) = written.await {
-            tracing::warn!(%error, "the list of mirrors could not be kept for the next start");
+            tracing::warn!(%error, "cannot save the mirror list for the next start");
         }
     }
 }

@@ -42,7 +42,7 @@ const HOURS_SHOWN: usize = 24;
 
 /// Runs the node until it receives SIGTERM or SIGINT.
 pub fn run(config: Config) -> anyhow::Result<()> {
-    let inherited = net::inherited_tcp().context("the service manager hands over no socket that listens for TCP")?;
+    let inherited = net::inherited_tcp().context("the socket passed by systemd is not a listening TCP socket")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("imirror").build()?;
     let ran = runtime.block_on(serve(config, inherited));
     // Do not wait for open tunnels, or for reads that are stuck on a failing disk.
@@ -79,7 +79,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     });
     tasks::spawn("control", control::serve(socket, parts.clone(), stopping.clone()));
     if let Some((address, socket)) = icp {
-        tracing::info!("ICP is answered at {address}");
+        tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", parts.responder().serve(socket, stopping.clone()));
     }
     tasks::spawn("idle", parts.proxy.upstreams.clone().close_idle());
@@ -89,12 +89,12 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     parts.recall_names().await;
     tasks::blocking("reconcile", move || {
         if let Err(fault) = store.tell_all() {
-            tracing::warn!(%fault, "the others do not learn of all that this node holds");
+            tracing::warn!(%fault, "cannot announce all cached files to the other nodes");
         }
         store.reconcile();
     });
     if let Err(why) = parts.proxy.upstreams.load_roots().await {
-        tracing::warn!("https upstreams will fail: {why}");
+        tracing::warn!("downloads over HTTPS will fail: {why}");
     }
     parts.site.start(Arc::new(Duties::new(&parts)), parts.wanted());
     tasks::spawn("recorder", recorder::keep(parts.clone(), stopping));
@@ -108,13 +108,13 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
 
     signals.stop(&parts).await;
     service::stopping();
-    tracing::info!("stopping: clients have {} s to get the rest of their answers", FAREWELL.as_secs());
+    tracing::info!("stopping: waiting up to {} s for responses in progress to finish", FAREWELL.as_secs());
     stop.send_replace(true);
     // Event streams never end on their own, so close them instead of waiting for the grace period.
     parts.events.close();
     tokio::select! {
         _ = tokio::time::timeout(FAREWELL, clients) => {}
-        () = signals.stop(&parts) => tracing::info!("stopping now: told so again"),
+        () = signals.stop(&parts) => tracing::info!("stopping now: received a second signal"),
     }
     parts.farewell().await;
     Ok(())
@@ -129,7 +129,7 @@ fn listen(config: &mut Config, inherited: Option<std::net::TcpListener>) -> anyh
     }
     net::listen_tcp(config.listen).map_err(|error| {
         let why = match error.kind() {
-            ErrorKind::PermissionDenied => "only root may use ports below 1024.",
+            ErrorKind::PermissionDenied => "only root can use ports below 1024.",
             ErrorKind::AddrNotAvailable => "this machine does not have that address.",
             _ => "is another imirror or apt-cacher-ng running?",
         };
@@ -142,8 +142,8 @@ fn listen(config: &mut Config, inherited: Option<std::net::TcpListener>) -> anyh
 fn listen_for_central_proxy(address: SocketAddr) -> anyhow::Result<TcpListener> {
     net::listen_tcp(address).with_context(|| {
         format!(
-            "cannot listen on {address}: does the central proxy itself run on this machine? Give it another port, or choose another \
-             address with `[central_proxy] listen`"
+            "cannot listen on {address}. If the central proxy runs on this machine, move it to another port, or \
+             choose another address with `[central_proxy] listen`"
         )
     })
 }
@@ -151,8 +151,8 @@ fn listen_for_central_proxy(address: SocketAddr) -> anyhow::Result<TcpListener> 
 fn listen_icp(address: SocketAddr) -> anyhow::Result<UdpSocket> {
     responder::bind(address).with_context(|| {
         format!(
-            "cannot answer ICP at {address}: does a Squid of this machine use the port itself (`icp_port`)? \
-             Choose another address with `[icp] listen`"
+            "cannot listen for ICP on {address}. Check whether a local Squid uses this port (`icp_port`), or \
+             choose another address with `[icp] listen`"
         )
     })
 }
@@ -164,7 +164,7 @@ fn refuse_own_proxy(config: &Config) -> anyhow::Result<()> {
     let itself = proxy.port == config.listen.port() && proxy.host.parse().is_ok_and(is_here);
     anyhow::ensure!(
         !itself,
-        "`[upstream] proxy` = {}:{} is this node itself: name the proxy that leads to the world, or none",
+        "`[upstream] proxy` = {}:{} is this node itself. Set it to a proxy with internet access, or remove the setting.",
         proxy.host,
         proxy.port
     );

@@ -42,7 +42,7 @@ impl Parts {
             replace(&clients_file, &serde_json::to_vec(&clients)?)
         };
         if let Ok(Err(error)) = tasks::blocking("write names", write).await {
-            tracing::warn!(%error, "what is asked for, and by whom, could not be written down");
+            tracing::warn!(%error, "cannot save the package and client statistics");
         }
     }
 }

@@ -247,7 +247,7 @@ impl Operations for Parts {
             let end = match store.verify(move |report| progress(so_far(report))).await {
                 Ok(report) => Verify { objects_total: report.checked, finished: true, ..so_far(&report) },
                 Err(fault) => {
-                    tracing::error!(%fault, "not everything could be verified");
+                    tracing::error!(%fault, "cannot verify the whole cache");
                     Verify { finished: true, failed: true, ..begun }
                 }
             };
@@ -324,7 +324,7 @@ impl Parts {
         let bad = |why: String| Fault::bad_request(format!("{text}: {why}"));
         if !text.contains("://") {
             return Err(bad(format!(
-                "a URL begins with http:// or https://; `imirror why {text}` finds files by their name"
+                "a URL must start with http:// or https://. To search by name, run `imirror why {text}`."
             )));
         }
         Url::parse(text).map_err(|e| bad(e.to_string()))?;
@@ -336,7 +336,7 @@ impl Parts {
                 Target::Repo { name, rest } => Ok(self.repos.named(&name, &rest)?.key),
                 Target::List { list, rest } => Ok(self.repos.follow(&list, self.clock.now())?.named(&rest)?.key),
                 Target::Above(path) => Err(names_nothing(&path)),
-                _ => Err(bad("that is the node itself, and nothing that it stores".into())),
+                _ => Err(bad("this URL refers to the node itself, not to a cached file".into())),
             }
         };
         let url = named(text)?;

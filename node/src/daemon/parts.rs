@@ -69,7 +69,10 @@ impl Parts {
     pub(super) async fn assemble(mut config: Config, listen: SocketAddr, file_limit: u64) -> anyhow::Result<Arc<Self>> {
         let clock = Clock::system();
         std::fs::create_dir_all(&config.state_dir).with_context(|| {
-            format!("cannot make {}: set `state_dir` to a folder that this user can write", config.state_dir.display())
+            format!(
+                "cannot create {}. Set `state_dir` to a directory that this user can write to",
+                config.state_dir.display()
+            )
         })?;
         warn_of_service(&config.cache_dir);
         let identity = who_we_are(&mut config)?;
@@ -103,7 +106,7 @@ impl Parts {
         let copy_rate = config.replication.rate_limit;
         let folder = config.cache_dir.join("catalogue");
         let opened = tasks::blocking("open the catalogues", move || Generations::open(&folder)).await?;
-        let generations = Arc::new(opened.map_err(|e| Fault::disk("what is known of repositories", &e))?);
+        let generations = Arc::new(opened.map_err(|e| Fault::disk("the repository metadata", &e))?);
         let options = Options {
             name: config.name.clone(),
             freshness: config.freshness.clone(),
@@ -156,7 +159,7 @@ impl Parts {
         if !own.is_unspecified() && !self.config.clients.permits(own) {
             let net = IpNet::new_assert(own, if own.is_ipv4() { 24 } else { 64 }).trunc();
             tracing::warn!(
-                "clients with addresses such as {own} are refused until `[clients] allow` has their network, say \"{net}\""
+                "clients with addresses such as {own} will be refused. To serve them, add \"{net}\" to `[clients] allow`."
             );
         }
         !own.is_unspecified()
@@ -223,7 +226,7 @@ fn lock_state(folder: &Path) -> anyhow::Result<File> {
     anyhow::ensure!(
         // Other errors are ignored, so that the node still runs on a file system that does not support locks.
         !matches!(file.try_lock(), Err(TryLockError::WouldBlock)),
-        "another imirror uses the state folder {}: stop it, or give this one another `state_dir`",
+        "another imirror is using the state directory {}. Stop it, or set a different `state_dir` for this node.",
         folder.display()
     );
     Ok(file)
@@ -235,8 +238,8 @@ fn warn_of_service(folder: &Path) {
     let owner = std::fs::metadata(folder).map_or(0, |folder| folder.uid());
     if rustix::process::geteuid().is_root() && owner != 0 {
         tracing::warn!(
-            "{} belongs to the user {owner}, and this runs as root: that user cannot read what is stored now. \
-             Was `systemctl start imirror` meant?",
+            "{} belongs to user {owner}, but the node is running as root, so that user will be unable to read new \
+             files. Did you mean to run `systemctl start imirror`?",
             folder.display()
         );
     }

@@ -51,7 +51,7 @@ impl Host for Duties {
         let service = self.service.clone();
         Box::pin(async move {
             let ended = service.serve(peer, &mut stream).await;
-            tracing::debug!(node = %peer, ?ended, "a peer was served");
+            tracing::debug!(node = %peer, ?ended, "finished serving a peer");
             stream.sent().await;
         })
     }

@@ -45,7 +45,7 @@ impl Recorder {
     pub(super) fn open(folder: &Path, site: String, own: String, now: Timestamp) -> Self {
         let path = folder.join("traffic");
         let opened = File::open(&path, &folder.join("history")).inspect_err(|error| {
-            tracing::warn!(%error, file = %path.display(), "the history of traffic is not kept over a restart");
+            tracing::warn!(%error, file = %path.display(), "cannot open the traffic history; it will be lost on restart");
         });
         let (file, history) =
             opened.map_or_else(|_| (None, History::default()), |(file, history)| (Some(file), history));
@@ -115,7 +115,7 @@ impl Recorder {
         let files = self.files.clone();
         let write = move || files.lock().write(changes, &site);
         if let Ok(Err(error)) = tasks::blocking("write the history", write).await {
-            tracing::warn!(%error, "the history of traffic could not be written");
+            tracing::warn!(%error, "cannot save the traffic history");
         }
     }
 }
@@ -165,7 +165,7 @@ pub(super) async fn keep(parts: Arc<Parts>, mut stopping: watch::Receiver<bool>)
         }
         let losses = parts.proxy.store.index_losses();
         if std::mem::replace(&mut index_losses, losses) != losses {
-            let detail = "the index could not be used, and is made again from what lies beside the objects".into();
+            let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
             parts.telemetry.failed(parts.clock.now(), "index.redb", &Fault::new(Cause::Disk { detail }));
         }
         looks += 1;

@@ -78,19 +78,16 @@ pub(super) fn place(own: IpAddr, port: u16) -> String {
 pub(super) fn greeting(name: &str, listen: SocketAddr, own: IpAddr) -> [String; 3] {
     let node = place(own, listen.port());
     let (reached, set_up) = match own.is_unspecified() {
-        true => {
-            ("This machine has no network yet".into(), "How to set up a client is told here when it has one".into())
-        }
+        true => (
+            "This machine has no network yet".into(),
+            "The client setup command will be logged when the network is up".into(),
+        ),
         false => (
-            format!("Clients reach it at {node}"),
+            format!("Clients can reach it at {node}"),
             format!("To set up a client, run this on it: {}", setup::command(&node)),
         ),
     };
-    [
-        format!("imirror {name} listens on {listen}. {reached}"),
-        set_up,
-        format!("To see what it does, open: http://{node}/-/"),
-    ]
+    [format!("imirror {name} is listening on {listen}. {reached}"), set_up, format!("Web UI: http://{node}/-/")]
 }
 
 #[cfg(test)]
@@ -119,15 +116,15 @@ mod tests {
     fn people_are_told_where_others_reach_the_node() {
         let told = |own: &str| greeting("lab1", "[::]:3142".parse().unwrap(), own.parse().unwrap()).join("\n");
         insta::assert_snapshot!(told("192.0.2.1"), @r##"
-imirror lab1 listens on [::]:3142. Clients reach it at 192.0.2.1:3142
+imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142
 To set up a client, run this on it: curl -fsS --connect-timeout 5 http://192.0.2.1:3142/-/setup | sudo sh
-To see what it does, open: http://192.0.2.1:3142/-/
+Web UI: http://192.0.2.1:3142/-/
 "##);
         assert!(told("2001:db8::1").contains("curl -fsS --connect-timeout 5 http://[2001:db8::1]:3142/-/setup"));
         insta::assert_snapshot!(told("::"), @r##"
-imirror lab1 listens on [::]:3142. This machine has no network yet
-How to set up a client is told here when it has one
-To see what it does, open: http://localhost:3142/-/
+imirror lab1 is listening on [::]:3142. This machine has no network yet
+The client setup command will be logged when the network is up
+Web UI: http://localhost:3142/-/
 "##);
     }
 

@@ -118,7 +118,7 @@ pub async fn answer(operations: &dyn Operations, method: &Method, path: &str, re
         }
         "/-/api/history" if reads => match query.strip_prefix("span=").and_then(Span::named) {
             Some(span) => json(&operations.series(span).await),
-            None => text(StatusCode::BAD_REQUEST, "text/plain", "ask for span=hour, days or month\n"),
+            None => text(StatusCode::BAD_REQUEST, "text/plain", "Invalid span. Use span=hour, days or month.\n"),
         },
         "/-/api/status" if reads => json(&operations.status()),
         "/-/api/health" if reads => json(&operations.health()),
@@ -135,24 +135,24 @@ pub async fn answer(operations: &dyn Operations, method: &Method, path: &str, re
         "/-/api/verify" if method == Method::POST && trusted => json(&operations.begin_verify()),
         "/-/api/verify" if reads && trusted => match operations.verify() {
             Some(verify) => json(&verify),
-            None => text(StatusCode::NOT_FOUND, "text/plain", "nothing is being verified\n"),
+            None => text(StatusCode::NOT_FOUND, "text/plain", "No verification has been started.\n"),
         },
         "/-/api/prefetch" if method == Method::POST && trusted => json(&operations.call_helper()),
         "/-/api/prefetch" if reads && trusted => json(&operations.prefetches()),
         "/-/api/import" if method == Method::POST && trusted => json(&operations.begin_import(decoded(query))),
         "/-/api/import" if reads && trusted => match operations.import() {
             Some(import) => json(&import),
-            None => text(StatusCode::NOT_FOUND, "text/plain", "nothing is being imported\n"),
+            None => text(StatusCode::NOT_FOUND, "text/plain", "No import has been started.\n"),
         },
         "/-/api/drain" if method == Method::POST && trusted => json(&operations.begin_drain()),
         "/-/api/drain" if method == Method::DELETE && trusted => json(&operations.end_drain()),
         "/-/api/drain" if reads && trusted => match operations.drain() {
             Some(drain) => json(&drain),
-            None => text(StatusCode::NOT_FOUND, "text/plain", "the node is not leaving\n"),
+            None => text(StatusCode::NOT_FOUND, "text/plain", "The node is not being drained.\n"),
         },
         "/" | "/-" | "/-/" | "/-/clients" | "/-/why" | "/-/api/status" | "/-/api/store-ids" | "/-/api/history"
-        | "/-/api/health" | "/-/metrics" | "/-/health" => only("GET, HEAD", "these pages can only be read\n"),
-        _ => text(StatusCode::NOT_FOUND, "text/plain", "there is no such page; see /-/\n"),
+        | "/-/api/health" | "/-/metrics" | "/-/health" => only("GET, HEAD", "This page supports only GET and HEAD.\n"),
+        _ => text(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n"),
     }
 }
 
@@ -165,11 +165,18 @@ pub(super) fn listen(
     method: &Method,
 ) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
     if method != Method::GET {
-        return (only("GET", "events can only be read\n"), None);
+        return (only("GET", "The event stream supports only GET.\n"), None);
     }
     match operations.events().listen(|| snapshot(operations)) {
         Some(events) => (text(StatusCode::OK, "text/event-stream", ""), Some(events)),
-        None => (text(StatusCode::SERVICE_UNAVAILABLE, "text/plain", "too many listen already\n"), None),
+        None => (
+            text(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "text/plain",
+                "Too many clients are connected to the event stream. Try again later.\n",
+            ),
+            None,
+        ),
     }
 }
 
@@ -461,7 +468,7 @@ pub(super) mod tests {
         assert!(!page.contains("192.0.2.7"), "{page}");
         assert!(asked(&node, "GET", "/-/api/why?vlc", true).await.1.contains("\"client\":\"192.0.2.7\""));
         let (_, page) = asked(&node, "GET", "/-/why?name=%3Cvcl%3E", false).await;
-        assert!(page.contains("&lt;vcl&gt;") && page.contains("No client has asked"), "{page}");
+        assert!(page.contains("&lt;vcl&gt;") && page.contains("No client has requested"), "{page}");
     }
 
     #[tokio::test]

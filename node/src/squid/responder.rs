@@ -57,7 +57,7 @@ impl Responder {
         let socket = match AnsweringSocket::new(socket) {
             Ok(socket) => Arc::new(socket),
             Err(error) => {
-                return tracing::error!(%error, "ICP is not answered: this system does not say at which address it was asked");
+                return tracing::error!(%error, "ICP is disabled because this system does not report the destination address of UDP packets");
             }
         };
         let (lookups, mut buffer) = (Arc::new(Semaphore::new(LOOKUPS_MAX)), vec![0; READ_BYTES]);

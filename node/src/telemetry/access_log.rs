@@ -180,7 +180,7 @@ fn write_until_closed(shared: &Shared, mut output: Output) {
             let lost = lines.iter().filter(|b| **b == b'\n').count() as u64;
             shared.dropped.fetch_add(lost, Ordering::Relaxed);
             if !failing {
-                tracing::warn!(path = %output.path.display(), %error, "the access log cannot be written; lines are lost until it can");
+                tracing::warn!(path = %output.path.display(), %error, "cannot write the access log; entries are dropped until it is writable again");
             }
         }
         failing = written.is_err();

@@ -26,39 +26,49 @@ pub fn render(telemetry: &Telemetry, status: &Status, health: &Health, site: Sit
     between_nodes(&mut page, site);
     telemetry.metrics().into_iter().for_each(|metric| metric.export(&mut page));
     let dropped = telemetry.access_log().map_or(0, |log| log.dropped());
-    page.value("imirror_access_log_dropped_total", "counter", "Lines of the access log that were lost.", dropped);
+    page.value("imirror_access_log_dropped_total", "counter", "Access log entries that were dropped.", dropped);
     resources(&mut page);
     page.into_text()
 }
 
 fn info(page: &mut Page, status: &Status, health: &Health) {
     let node = &status.node;
-    page.family("imirror_info", "gauge", "The node; always 1.");
+    page.family("imirror_info", "gauge", "The name, ID and version of the node. The value is always 1.");
     page.sample(&[("name", &node.name), ("id", &node.id), ("version", &node.version)], 1);
     page.value(
         "imirror_start_time_seconds",
         "gauge",
-        "When the node started, since 1970.",
+        "Start time of the node, in seconds since the Unix epoch.",
         node.started.0 as f64 / 1000.0,
     );
-    page.value("imirror_cache_objects", "gauge", "Objects in the store.", status.cache.objects);
-    page.value("imirror_cache_bytes", "gauge", "Bytes in the store.", status.cache.bytes);
-    page.value("imirror_cache_limit_bytes", "gauge", "Bytes that the store may hold.", status.cache.limit_bytes);
+    page.value("imirror_cache_objects", "gauge", "Number of objects in the cache.", status.cache.objects);
+    page.value("imirror_cache_bytes", "gauge", "Size of the cache in bytes.", status.cache.bytes);
+    page.value("imirror_cache_limit_bytes", "gauge", "Maximum size of the cache in bytes.", status.cache.limit_bytes);
     page.value("imirror_flights", "gauge", "Downloads in progress.", status.downloads.len());
     page.value(
         "imirror_flight_readers",
         "gauge",
-        "Clients and peers that read a download in progress.",
+        "Clients and peers that are reading a download in progress.",
         status.downloads.iter().map(|download| download.readers).sum::<u64>(),
     );
     page.value(
         "imirror_site_nodes",
         "gauge",
-        "Nodes of the site that are alive.",
+        "Nodes of the site that are up.",
         status.site.nodes.iter().filter(|n| n.state == "alive").count(),
     );
-    page.value("imirror_degraded", "gauge", "Reasons why the node does less than it should.", health.degraded.len());
-    page.value("imirror_upstreams_unreachable", "gauge", "Hosts remembered as unreachable.", health.unreachable.len());
+    page.value(
+        "imirror_degraded",
+        "gauge",
+        "Number of problems that currently degrade the node.",
+        health.degraded.len(),
+    );
+    page.value(
+        "imirror_upstreams_unreachable",
+        "gauge",
+        "Upstream hosts that are marked as unreachable.",
+        health.unreachable.len(),
+    );
 }
 
 /// Adds the metrics for repositories and for the prefetcher.
@@ -67,21 +77,37 @@ fn repositories(page: &mut Page, status: &Status) {
     let roots: BTreeMap<&str, &Root> =
         status.repos.iter().flat_map(|repo| &repo.roots).map(|root| (root.url.as_str(), root)).collect();
     let roots = || roots.values();
-    page.family("imirror_repo_packages", "gauge", "Files in the lists of a repository that have been read.");
+    page.family("imirror_repo_packages", "gauge", "Files listed in the parsed package indexes of a repository.");
     roots().for_each(|root| page.sample(&[("root", &root.url)], root.packages));
-    page.family("imirror_repo_made_timestamp_seconds", "gauge", "When the current generation was made, as it says.");
+    page.family(
+        "imirror_repo_made_timestamp_seconds",
+        "gauge",
+        "Publication time stated in the repository's current metadata.",
+    );
     for (root, made) in roots().filter_map(|root| Some((root, root.made?))) {
         page.sample(&[("root", &root.url)], made);
     }
-    page.family("imirror_repo_switched_timestamp_seconds", "gauge", "Since when the current generation is served.");
+    page.family(
+        "imirror_repo_switched_timestamp_seconds",
+        "gauge",
+        "Time at which the node started serving the repository's current metadata.",
+    );
     roots().for_each(|root| page.sample(&[("root", &root.url)], root.since.unix_seconds()));
     let helper = &status.helper;
     for (name, help, value) in [
-        ("imirror_helper_wanted_packages", "Packages that the helper wants to have.", helper.wanted),
-        ("imirror_helper_present_packages", "Those of them that the site has.", helper.present),
-        ("imirror_helper_wanted_bytes", "Bytes that the helper wants to have.", helper.bytes_wanted),
-        ("imirror_helper_present_bytes", "Those of them that the site has.", helper.bytes_present),
-        ("imirror_helper_failed_packages", "Packages that could not be had when last tried.", helper.failed),
+        ("imirror_helper_wanted_packages", "Packages selected for prefetching.", helper.wanted),
+        (
+            "imirror_helper_present_packages",
+            "Packages selected for prefetching that are cached in the site.",
+            helper.present,
+        ),
+        ("imirror_helper_wanted_bytes", "Total size of the packages selected for prefetching.", helper.bytes_wanted),
+        (
+            "imirror_helper_present_bytes",
+            "Total size of the selected packages that are cached in the site.",
+            helper.bytes_present,
+        ),
+        ("imirror_helper_failed_packages", "Packages whose last prefetch attempt failed.", helper.failed),
     ] {
         page.value(name, "gauge", help, value);
     }
@@ -89,11 +115,15 @@ fn repositories(page: &mut Page, status: &Status) {
 
 fn between_nodes(page: &mut Page, site: SiteCounts) {
     let families = [
-        ("imirror_handshakes_refused_total", "Connections of nodes that were not let in.", site.handshakes_refused),
-        ("imirror_frames_received_total", "Messages from other nodes.", site.frames_received),
-        ("imirror_frames_sent_total", "Messages to other nodes.", site.frames_sent),
-        ("imirror_misbehaved_total", "How often a node did what no sound node does.", site.misbehaved),
-        ("imirror_noise_packets_total", "UDP packets that were of no node.", site.noise),
+        (
+            "imirror_handshakes_refused_total",
+            "Connections from other nodes that were refused during the handshake.",
+            site.handshakes_refused,
+        ),
+        ("imirror_frames_received_total", "Messages received from other nodes.", site.frames_received),
+        ("imirror_frames_sent_total", "Messages sent to other nodes.", site.frames_sent),
+        ("imirror_misbehaved_total", "Protocol violations by other nodes.", site.misbehaved),
+        ("imirror_noise_packets_total", "UDP packets received that did not come from a node.", site.noise),
     ];
     for (name, help, count) in families {
         page.value(name, "counter", help, count);
@@ -103,10 +133,15 @@ fn between_nodes(page: &mut Page, site: SiteCounts) {
 /// Adds the process metrics, under the standard names that Prometheus exporters use.
 fn resources(page: &mut Page) {
     let usage = process::usage();
-    page.value("process_cpu_seconds_total", "counter", "Processor time of all threads.", usage.cpu_seconds);
-    page.value("process_resident_memory_bytes", "gauge", "Memory in use, mapped files included.", usage.resident_bytes);
-    page.value("process_open_fds", "gauge", "Open files and connections.", usage.open_files);
-    page.value("process_max_fds", "gauge", "Files and connections that may be open.", usage.open_files_max);
+    page.value("process_cpu_seconds_total", "counter", "CPU time used by all threads, in seconds.", usage.cpu_seconds);
+    page.value(
+        "process_resident_memory_bytes",
+        "gauge",
+        "Resident memory in bytes, including mapped files.",
+        usage.resident_bytes,
+    );
+    page.value("process_open_fds", "gauge", "Number of open file descriptors.", usage.open_files);
+    page.value("process_max_fds", "gauge", "Maximum number of open file descriptors.", usage.open_files_max);
 }
 
 #[cfg(test)]

@@ -131,7 +131,7 @@ impl Telemetry {
         Arc::new(Self {
             requests: Counter::labelled(
                 "imirror_requests_total",
-                "Requests that are over, by outcome and class.",
+                "Completed requests, by outcome and class.",
                 |place| {
                     vec![
                         ("outcome", Outcome::ALL[place / SUBJECTS].word()),
@@ -141,40 +141,38 @@ impl Telemetry {
             ),
             bytes_to_clients: Counter::labelled(
                 "imirror_sent_bytes_total",
-                "Bytes of bodies sent to clients, by class.",
+                "Response body bytes sent to clients, by class.",
                 |place| vec![("class", Subject::ALL[place].word())],
             ),
-            bytes_from: Counter::labelled(
-                "imirror_source_bytes_total",
-                "Bytes of bodies by where they came from.",
-                |place| vec![("source", ORIGINS[place])],
-            ),
+            bytes_from: Counter::labelled("imirror_source_bytes_total", "Response body bytes, by source.", |place| {
+                vec![("source", ORIGINS[place])]
+            }),
             bytes_saved: Counter::new(
                 "imirror_saved_bytes_total",
-                "Bytes of bodies sent to clients without another download from upstream.",
+                "Response body bytes sent to clients without another upstream download.",
             ),
-            bytes_to_peers: Counter::new("imirror_peers_sent_bytes_total", "Bytes of objects sent to peers."),
-            bytes_tunnelled: Counter::new("imirror_tunnel_bytes_total", "Bytes through tunnels, both ways."),
-            revalidations: Counter::new(
-                "imirror_revalidations_total",
-                "Questions to upstream whether an object is current.",
+            bytes_to_peers: Counter::new("imirror_peers_sent_bytes_total", "Object bytes sent to peers."),
+            bytes_tunnelled: Counter::new(
+                "imirror_tunnel_bytes_total",
+                "Bytes relayed through CONNECT tunnels, in both directions.",
             ),
+            revalidations: Counter::new("imirror_revalidations_total", "Revalidation requests sent to upstream."),
             client_aborts: Counter::new(
                 "imirror_client_aborts_total",
-                "Clients that went before their answer was complete.",
+                "Requests whose client disconnected before the response was complete.",
             ),
-            evictions: Counter::new("imirror_evictions_total", "Objects dropped for want of room."),
-            bytes_evicted: Counter::new("imirror_evicted_bytes_total", "Bytes dropped for want of room."),
-            faults: WordCounter::new("imirror_faults_total", "Faults by their cause.", "cause", &CAUSES),
+            evictions: Counter::new("imirror_evictions_total", "Objects evicted to free disk space."),
+            bytes_evicted: Counter::new("imirror_evicted_bytes_total", "Bytes evicted to free disk space."),
+            faults: WordCounter::new("imirror_faults_total", "Errors, by cause.", "cause", &CAUSES),
             icp_answers: WordCounter::new(
                 "imirror_icp_answers_total",
-                "Questions of ICP by their answer.",
+                "ICP queries, by response.",
                 "answer",
                 &ICP_ANSWERS,
             ),
             icp_refused: WordCounter::new(
                 "imirror_icp_refused_total",
-                "Datagrams that were no questions of ICP, by what is wrong.",
+                "Datagrams that were not valid ICP queries, by reason.",
                 "reason",
                 &ICP_REFUSALS,
             ),

@@ -77,19 +77,19 @@ impl Outcome {
     /// Returns a human-readable description of where the response came from.
     pub fn in_words(self) -> &'static str {
         match self {
-            Self::MemoryHit => "from the memory of this node",
-            Self::Hit => "from the disk of this node",
-            Self::PeerHit => "from another node",
-            Self::Miss => "from upstream",
-            Self::Collapsed => "from a download that was under way for another client",
-            Self::RefreshUnmodified => "from this node, when upstream had confirmed it",
-            Self::RefreshModified => "a new version from upstream",
-            Self::Stale => "an old version from this node, because upstream did not answer",
-            Self::Tunnel => "through a tunnel, which is not cached",
-            Self::Pass => "passed on from upstream and not stored",
+            Self::MemoryHit => "served from memory on this node",
+            Self::Hit => "served from disk on this node",
+            Self::PeerHit => "served from another node",
+            Self::Miss => "downloaded from upstream",
+            Self::Collapsed => "shared a download in progress for another client",
+            Self::RefreshUnmodified => "served from this node after revalidation",
+            Self::RefreshModified => "downloaded a new version from upstream",
+            Self::Stale => "served a stale copy from this node because upstream did not respond",
+            Self::Tunnel => "tunnelled and not cached",
+            Self::Pass => "passed through from upstream and not cached",
             Self::Denied => "refused",
             Self::Error => "failed",
-            Self::Own => "a page of the node",
+            Self::Own => "served by the web UI or API",
         }
     }
 

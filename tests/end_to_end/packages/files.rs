@@ -119,10 +119,10 @@ fn a_package_is_refused_that_would_be_none() {
     };
     let nowhere = Path::new("/nonexistent/imirror").to_str().unwrap();
     for (arguments, code, words) in [
-        (&["--binary", nowhere][..], 1, "is no program"),
-        (&["--version"], 2, "--version wants a value"),
-        (&["--version", "one", "--binary", program().to_str().unwrap()], 2, "the version `one`"),
-        (&["snap"], 2, "what is `snap`?"),
+        (&["--binary", nowhere][..], 1, "is not an executable file"),
+        (&["--version"], 2, "--version requires a value"),
+        (&["--version", "one", "--binary", program().to_str().unwrap()], 2, "invalid version `one`"),
+        (&["snap"], 2, "unknown argument `snap`"),
     ] {
         let (ended, said) = build(arguments);
         assert!(ended == Some(code) && said.contains(words), "{arguments:?}: {ended:?} {said}");

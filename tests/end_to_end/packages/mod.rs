@@ -271,7 +271,7 @@ impl Trial {
         machine.shell("mount --bind /dev/null /usr/bin/kill; systemctl reload imirror; umount /usr/bin/kill");
         let listening =
             machine.shell("journalctl -u imirror -o json --output-fields MESSAGE,PRIORITY,SYSLOG_IDENTIFIER");
-        let listening = listening.lines().find(|line| line.contains("listens on")).expect("it is in the journal");
+        let listening = listening.lines().find(|line| line.contains("is listening on")).expect("it is in the journal");
         let entry: serde_json::Value = serde_json::from_str(listening).unwrap();
         assert_eq!((entry["PRIORITY"].as_str(), entry["SYSLOG_IDENTIFIER"].as_str()), (Some("6"), Some("imirror")));
     }
@@ -458,7 +458,7 @@ impl Trial {
             assert_eq!(after.pointer(same), before.pointer(same), "{same}");
         }
         let warnings = machine.shell("journalctl -u imirror -p warning -o cat");
-        assert!(warnings.contains("chmod 600") && !warnings.contains("listens on"), "{warnings}");
+        assert!(warnings.contains("chmod 600") && !warnings.contains("is listening on"), "{warnings}");
         self.is_member();
         self.fetch();
         self.checks_signatures(&key, &stranger);

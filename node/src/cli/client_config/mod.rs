@@ -19,29 +19,29 @@ use crate::server::setup;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// A node as clients reach it, several in order of preference; else the running node and its site.
+    /// Use this node. Repeat the option in order of preference (default: the local node and its peers).
     #[arg(long, value_name = "HOST:PORT")]
     node: Vec<String>,
-    /// Set this machine's package manager up; it goes on without the nodes.
+    /// Configure this machine's package manager. It falls back to upstream when the nodes are down.
     #[arg(long, conflicts_with = "undo")]
     apply: bool,
-    /// Take back what --apply has changed.
+    /// Revert the changes that --apply made.
     #[arg(long, conflicts_with_all = ["node", "base"])]
     undo: bool,
-    /// Only show what would change.
+    /// Show what would change, without changing anything.
     #[arg(long)]
     dry_run: bool,
-    /// Change the files below this folder instead of this machine's, as of an image.
-    #[arg(long, value_name = "FOLDER", default_value = "/")]
+    /// Change the files under this directory, such as a mounted system image.
+    #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
-    /// dnf, zypper: where this repository is, when its file has only a list of mirrors.
+    /// Set the base URL of a dnf or zypper repository that is configured with only a mirror list.
     #[arg(long, value_name = "ID=URL")]
     base: Vec<String>,
 }
 
 /// Returns the clap parser for the name of a package manager.
 pub(super) fn package_manager() -> impl TypedValueParser<Value = &'static Client> {
-    let find = |name: String| clients().find(|client| client.name == name).ok_or("there is no such package manager");
+    let find = |name: String| clients().find(|client| client.name == name).ok_or("unsupported package manager");
     PossibleValuesParser::new(clients().map(|client| client.name)).try_map(find)
 }
 
@@ -61,7 +61,7 @@ impl Options {
         let is_in_vain = self.dry_run || !self.base.is_empty() || self.root != Path::new("/");
         match self.changes() || !is_in_vain {
             true => Ok(()),
-            false => Err(WrongUsage("--dry-run, --root and --base go with --apply or --undo".into())),
+            false => Err(WrongUsage("--dry-run, --root and --base require --apply or --undo".into())),
         }
     }
 }
@@ -90,8 +90,10 @@ pub(super) fn dispatch(
 /// Builds the command that runs the setup script. The shell reads the script from an in-memory file, so that the script
 /// can save a copy of itself on the client.
 fn script(client: &Client, options: &Options, nodes: &[String]) -> anyhow::Result<Command> {
-    let mut file =
-        File::from(memfd_create("imirror-setup", MemfdFlags::CLOEXEC).context("cannot make a file in memory")?);
+    let mut file = File::from(
+        memfd_create("imirror-setup", MemfdFlags::CLOEXEC)
+            .context("cannot create an in-memory file for the setup script")?,
+    );
     file.write_all(setup::script().as_bytes())?;
     file.rewind()?;
     let mut sh = Command::new("sh");
@@ -106,20 +108,20 @@ fn script(client: &Client, options: &Options, nodes: &[String]) -> anyhow::Resul
 
 /// Normalises a node address to `HOST:PORT`. Only characters that are safe in every configuration file are accepted.
 fn node_name(text: &str) -> Result<String, String> {
-    let wrong = |why: &str| Err(format!("--node {text}: {why}; expected HOST:PORT, say lab1.example.org:3142"));
+    let wrong = |why: &str| Err(format!("--node {text}: {why}; expected HOST:PORT, such as lab1.example.org:3142"));
     let name = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)) {
-        return wrong("this is no name of a host");
+        return wrong("not a valid host name");
     }
     let (host, port) = match name.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, port),
         _ => (name, "3142"),
     };
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
-        return wrong("an IPv6 address stands in brackets, [2001:db8::1]:3142");
+        return wrong("an IPv6 address must be in brackets, as in [2001:db8::1]:3142");
     }
     match port.parse::<u16>() {
         Ok(1..) if !host.is_empty() => Ok(format!("{host}:{port}")),
-        _ => wrong("this is no port"),
+        _ => wrong("not a valid port"),
     }
 }

@@ -79,10 +79,10 @@ mod tests {
         status.site.neighbours = vec![neighbour("a", "srv3"), neighbour("a", "srv2"), neighbour("b", "srv9")];
         let alone = screen(&judge(&status, &Health::default()));
         assert!(
-            alone.contains("another site is here (srv2 and 1 more). To join it: `imirror site show` there"),
+            alone.contains("another site was found (srv2 and 1 more). To join it, run `imirror site show` there"),
             "{alone}"
         );
-        assert!(alone.contains("another site is here (srv9). To join it"), "{alone}");
+        assert!(alone.contains("another site was found (srv9). To join it"), "{alone}");
         let (name, id, address) = ("lab3".into(), "x".into(), "192.0.2.3:3142".into());
         status.site.gone.push(Gone { name, id, address, seconds: 300 });
         let left_alone = screen(&judge(&status, &Health::default()));

@@ -36,7 +36,9 @@ impl Packager {
 
     pub(super) fn remove(self) -> &'static str {
         match self {
-            Self::Dpkg => "apt-get purge imirror (or apt-get remove imirror, which keeps the store and the identity)",
+            Self::Dpkg => {
+                "apt-get purge imirror (or apt-get remove imirror, which keeps the cache and the node identity)"
+            }
             Self::Rpm => "dnf remove imirror, or zypper remove imirror",
         }
     }
@@ -50,25 +52,31 @@ pub(super) fn check() -> anyhow::Result<()> {
     check_root()?;
     if !Path::new("/run/systemd/system").is_dir() {
         bail!(
-            "systemd does not run on this machine, and imirror installs itself as a systemd service. In a container, use the container image"
+            "cannot install the service because systemd is not running on this machine. In a container, use the \
+             container image instead."
         );
     }
     if rustix::fs::access("/usr/bin", Access::WRITE_OK) == Err(Errno::ROFS) {
         bail!(
-            "/usr is read-only on this machine, as on image-based systems. Add the package to the image, or use the container image"
+            "cannot install the service because /usr is read-only. On an image-based system, add the package to \
+             the image, or use the container image."
         );
     }
     if let Some(User { home, .. }) = User::named(USER)
         && home != Path::new(HOME)
     {
-        bail!("a user `imirror` with the home {} exists: the service needs this name for its own user", home.display());
+        bail!(
+            "a user `imirror` already exists with the home directory {}. The service needs that name for its own \
+         account, so rename or remove the user.",
+            home.display()
+        );
     }
     Ok(())
 }
 
 pub(super) fn check_root() -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
-        bail!("only root can do this: run it again with sudo");
+        bail!("this command requires root. Run it again with sudo.");
     }
     Ok(())
 }
@@ -101,7 +109,7 @@ pub(super) fn give(folders: &[&Path], user: &str) -> anyhow::Result<()> {
 pub(super) fn size(folder: &Path) -> anyhow::Result<u64> {
     let said = output("du", &["--summarize", "--block-size=1", "--", &folder.display().to_string()]);
     let bytes = said.as_deref().and_then(|said| said.split_whitespace().next()?.parse().ok());
-    bytes.with_context(|| format!("the size of {} cannot be read", folder.display()))
+    bytes.with_context(|| format!("cannot determine the size of {}", folder.display()))
 }
 
 /// Copies a file or a directory tree. There is no timeout, because a cache can be large.

@@ -31,19 +31,19 @@ const FOLDERS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imir
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// Make this machine part of a site: the token as `imirror site show` says it, or `-` to read it from standard input.
+    /// Join a site. Pass the token that `imirror site show` prints, or `-` to read it from standard input.
     #[arg(long, value_name = "TOKEN|-")]
     join: Option<String>,
-    /// A node of that site, for a network where multicast does not find it.
+    /// Contact this node of the site. Use it if multicast discovery does not work on your network.
     #[arg(long, value_name = "ADDRESS:PORT", requires = "join")]
     node: Option<SocketAddr>,
-    /// Go on with the store and the site of the node that this user has run here by hand.
+    /// Take over the cache and site of the node that this user started with `imirror run`.
     #[arg(long, value_name = "USER")]
     take_over: Option<String>,
-    /// Only put the files below this folder, as `deploy/packages` does: nothing is started.
-    #[arg(long, value_name = "FOLDER", conflicts_with_all = ["join", "take_over"])]
+    /// Only write the files under this directory, for packaging. The service is not started.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["join", "take_over"])]
     root: Option<PathBuf>,
-    /// The URL of the script that runs this.
+    /// The URL that the install script was downloaded from.
     #[arg(long, value_name = "URL", hide = true)]
     from: Option<String>,
 }
@@ -55,7 +55,7 @@ impl Options {
             Some(from) => format!("curl -fsS {from}/install | sudo sh -s --"),
             None => format!("sudo {} install", std::env::args().next().as_deref().unwrap_or("imirror")),
         };
-        format!("To go on with the store and the site of the node that {user} has run: {install} --take-over {user}")
+        format!("To take over the cache and site of {user}'s node, run: {install} --take-over {user}")
     }
 }
 
@@ -118,8 +118,8 @@ pub(super) fn install(
     let packager = Packager::here();
     if let Some(packager) = packager.filter(|_| options.take_over.is_none()) {
         bail!(
-            "a package has installed imirror here. Upgrade it with a newer package. To join a site, run \
-             `imirror join TOKEN` and `systemctl restart imirror`. To remove it, run {}",
+            "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `imirror \
+             join TOKEN` and `systemctl restart imirror`. To remove it, run {}",
             packager.remove()
         );
     }
@@ -153,8 +153,8 @@ pub(super) fn install(
         Err(error) => {
             before
                 .restore(replaced, handed, &load)
-                .context("the installation failed, and what it has changed could not be taken back")?;
-            Err(error.context("the installation failed, and the machine is as it was before"))
+                .context("the installation failed, and its changes could not be reverted")?;
+            Err(error.context("the installation failed, and all changes were reverted"))
         }
     }
 }
@@ -177,14 +177,14 @@ fn trial(options: &Options, has_node: bool) -> anyhow::Result<(Option<Trial>, Op
 fn put(command: &Command, replaced: &mut Replaced) -> anyhow::Result<()> {
     let has_ufw = Path::new("/etc/ufw").exists();
     let mut paths = Vec::new();
-    for (path, bytes) in files::all(command).context("the program cannot be read")? {
+    for (path, bytes) in files::all(command).context("cannot read the imirror binary")? {
         if path.starts_with("/etc/ufw") && !has_ufw {
             continue;
         }
         paths.push(path.display().to_string());
         replaced.put(path, &bytes).with_context(|| format!("cannot write {}", paths[paths.len() - 1]))?;
     }
-    fs::create_dir_all("/etc/imirror/conf.d").context("cannot make /etc/imirror/conf.d")?;
+    fs::create_dir_all("/etc/imirror/conf.d").context("cannot create /etc/imirror/conf.d")?;
     // A failure is ignored, because files usually inherit the correct SELinux label from their directory.
     if Path::new("/sys/fs/selinux/enforce").exists() {
         let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
@@ -215,7 +215,7 @@ fn start(
     run("systemctl", &["enable", SERVICE])?;
     run("systemctl", &["restart", SERVICE]).map_err(|error| {
         let log = output("journalctl", &["--unit", SERVICE, "--lines", "5", "--output", "cat", "--no-pager"]);
-        error.context(format!("the service does not start:\n{}", log.unwrap_or_default().trim()))
+        error.context(format!("the service failed to start:\n{}", log.unwrap_or_default().trim()))
     })
 }
 
@@ -223,7 +223,7 @@ fn start(
 fn check_port(config: &Config, options: &Options) -> anyhow::Result<()> {
     let Some(trouble) = doctor::port(config, is_active()).trouble() else { return Ok(()) };
     match trial::user_of_running_node() {
-        Some(user) => bail!("{trouble} A node of the user {user} runs here. {}", options.line(&user)),
+        Some(user) => bail!("{trouble} A node is already running as user {user}. {}", options.line(&user)),
         None => bail!(trouble),
     }
 }
@@ -242,8 +242,8 @@ fn said(loaded: &Loaded, token: Option<&Token>, more: &str) -> String {
     format!(
         "imirror {} is installed and running as a service{site}.\n{more}\
          Set up a client:  {}\n\
-         Watch it:         http://{address}/-/\n\
-         Remove it:        imirror uninstall\n{}",
+         Web UI:           http://{address}/-/\n\
+         Uninstall:        imirror uninstall\n{}",
         env!("CARGO_PKG_VERSION"),
         setup::command(&address),
         troubles.concat(),
@@ -255,7 +255,7 @@ fn said(loaded: &Loaded, token: Option<&Token>, more: &str) -> String {
 pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String> {
     machine::check_root()?;
     if let Some(packager) = Packager::here() {
-        bail!("a package has installed imirror here. To remove it, run {}", packager.remove());
+        bail!("imirror was installed from a package. To remove it, run {}", packager.remove());
     }
     if !Path::new(PROGRAM).exists() && !Path::new(UNIT).exists() {
         bail!("imirror is not installed on this machine");
@@ -268,12 +268,15 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
     }
     run("systemctl", &["daemon-reload"])?;
     if keep {
-        return Ok(format!("imirror is removed. {} are kept: remove them, or install it again\n", FOLDERS.join(", ")));
+        return Ok(format!(
+            "imirror was removed. Its data remains in {}. Delete these directories, or install imirror again to reuse them.\n",
+            FOLDERS.join(", ")
+        ));
     }
     remove_folders(FOLDERS)?;
     Ok(match remove_user()? {
-        true => "imirror is removed, and nothing of it is left\n".into(),
-        false => "imirror is removed. Its user is left: this system has no userdel\n".into(),
+        true => "imirror was removed, including its configuration, identity and cache.\n".into(),
+        false => "imirror was removed. The user `imirror` remains because this system has no userdel command.\n".into(),
     })
 }
 

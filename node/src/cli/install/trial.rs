@@ -58,7 +58,7 @@ pub(super) fn end_of_root(socket: &Path) -> anyhow::Result<()> {
 
 /// Sends SIGTERM to a node and waits for it to exit, which releases the lock on its state directory.
 fn end(node: &UCred, state: &Path) -> anyhow::Result<()> {
-    kill_process(node.pid, Signal::TERM).context("the node that runs here cannot be ended")?;
+    kill_process(node.pid, Signal::TERM).context("cannot stop the running node")?;
     let state = File::open(state).with_context(|| format!("cannot open {}", state.display()))?;
     for _ in 0..PATIENCE.as_millis() / LOOK_EVERY.as_millis() {
         if !matches!(state.try_lock(), Err(TryLockError::WouldBlock)) {
@@ -66,7 +66,7 @@ fn end(node: &UCred, state: &Path) -> anyhow::Result<()> {
         }
         std::thread::sleep(LOOK_EVERY);
     }
-    bail!("the node that runs here does not end: stop process {}", node.pid)
+    bail!("the running node did not stop. Stop process {} and try again.", node.pid)
 }
 
 /// A user who has run a node manually, and whose files the service can take over.
@@ -83,7 +83,7 @@ impl Trial {
         // Reject symbolic links, because they could point to files that do not belong to this user.
         let is_his = fs::symlink_metadata(&state).is_ok_and(|state| state.is_dir() && state.uid() == user.id);
         if !is_his || !state.join("node.key").exists() {
-            bail!("the user {name} has run no node here: {} has none", state.display());
+            bail!("user {name} has not run a node on this machine: no node was found in {}", state.display());
         }
         Ok(Self(user))
     }
@@ -102,8 +102,9 @@ impl Trial {
     pub(super) fn is_wanted(&self) -> Option<bool> {
         let mut terminal = File::options().read(true).write(true).open("/dev/tty").ok()?;
         let user = self.user();
-        let question =
-            format!("A node of the user {user} has run here. Should the service go on with its store and site? [Y/n] ");
+        let question = format!(
+            "User {user} has run a node on this machine. Should the service take over its cache and site? [Y/n] "
+        );
         terminal.write_all(question.as_bytes()).ok()?;
         let mut answer = String::new();
         BufReader::new(terminal.take(100)).read_line(&mut answer).ok().filter(|length| *length > 0)?;
@@ -151,7 +152,7 @@ impl HandedOver {
         // An interrupted installation may have left this directory behind.
         let _ = fs::remove_dir_all(&aside);
         let had = entries(folder)?;
-        fs::create_dir_all(&aside).with_context(|| format!("cannot make {}", aside.display()))?;
+        fs::create_dir_all(&aside).with_context(|| format!("cannot create {}", aside.display()))?;
         for from in had {
             let to = aside.join(from.file_name().unwrap_or_default());
             fs::rename(&from, &to).with_context(|| format!("cannot move {}", from.display()))?;
@@ -183,17 +184,20 @@ impl HandedOver {
         copied.chain(emptied).chain(aside).for_each(|path| drop(remove(&path)));
         let (name, settings) = (&self.user.name, self.user.home.join(".config/imirror"));
         let settings = match settings.exists() {
-            true => format!("Settings in {} are not in force: move them to /etc/imirror.\n", settings.display()),
+            true => format!(
+                "The configuration in {} no longer applies. To keep it, move it to /etc/imirror.\n",
+                settings.display()
+            ),
             false => String::new(),
         };
-        format!("It goes on with the store and the site of the node that {name} has run.\n{settings}")
+        format!("The service took over the cache and site of {name}'s node.\n{settings}")
     }
 
     /// Rolls back the takeover by returning all files to their original locations.
     pub(super) fn take_back(self) -> anyhow::Result<()> {
         for Move { from, to, is_copy } in self.moves.into_iter().rev() {
             let is_back = if is_copy { remove(&to) } else { fs::rename(&to, &from) };
-            is_back.with_context(|| format!("{} could not be brought back to {}", to.display(), from.display()))?;
+            is_back.with_context(|| format!("cannot move {} back to {}", to.display(), from.display()))?;
         }
         for (to, from) in FOLDERS {
             let _ = fs::remove_dir(Path::new(to).join(ASIDE));
@@ -228,7 +232,8 @@ fn check_room(from: &Path, to: &Path) -> anyhow::Result<()> {
     if needed > free {
         let (needed, free) = (bytes(needed), bytes(free));
         bail!(
-            "{} takes {needed}, and {} has room for {free}: make room there, or begin anew",
+            "{} needs {needed}, but {} has only {free} available. Free some disk space, or install without taking \
+             over the cache.",
             from.display(),
             to.display()
         );

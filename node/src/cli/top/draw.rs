@@ -81,7 +81,7 @@ const REVERSED: Style = Style::new().add_modifier(Modifier::REVERSED);
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: Theme) {
     let area = frame.area();
     if area.width < WIDTH_MIN || area.height < HEIGHT_MIN {
-        let text = format!("too small: {WIDTH_MIN} by {HEIGHT_MIN} at least");
+        let text = format!("Window too small: need {WIDTH_MIN}x{HEIGHT_MIN}");
         return frame.render_widget(Paragraph::new(text), area);
     }
     let trouble = trouble(model, now);
@@ -123,9 +123,9 @@ const KEYS: &str = "q quit  tab panel  up/down row  s sort  r reverse  t time  ?
 
 fn header(model: &Model, now: Timestamp, theme: Theme) -> Line<'static> {
     let state = match (&model.lost, &model.latest) {
-        (Some(_), _) => Words::styled("no answer", theme.tone(Tone::Bad).patch(BOLD)),
+        (Some(_), _) => Words::styled("no response", theme.tone(Tone::Bad).patch(BOLD)),
         (None, Some(_)) => Words::styled("live", theme.tone(Tone::Good)),
-        (None, None) => Words::raw("asking the node"),
+        (None, None) => Words::raw("connecting"),
     };
     let Some(snapshot) = &model.latest else { return Line::from(vec![Words::styled("imirror  ", BOLD), state]) };
     let node = &snapshot.status.node;
@@ -138,8 +138,8 @@ fn trouble(model: &Model, now: Timestamp) -> Vec<String> {
     const LINES_MAX: usize = 3;
     let mut lines = Vec::new();
     if let Some((since, why)) = &model.lost {
-        let old = if model.latest.is_some() { "what is below is older; " } else { "" };
-        lines.push(format!("NO ANSWER for {}; {old}it is asked every second", duration(now.since(*since))));
+        let old = if model.latest.is_some() { "the data below is out of date; " } else { "" };
+        lines.push(format!("NO RESPONSE for {}; {old}retrying every second", duration(now.since(*since))));
         lines.push(why.clone());
     }
     if let Some(snapshot) = &model.latest {
@@ -166,9 +166,9 @@ fn figures(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
     let figures = [
         ("Saved today", format!("{}{time}", bytes(today.bytes_saved))),
         ("Hits today", format!("{} of {} requests", percent(today.hit_ratio()), today.hits + today.misses)),
-        ("Saved in all", format!("{} ({})", bytes(total.bytes_saved), percent(total.byte_hit_ratio()))),
+        ("Total saved", format!("{} ({})", bytes(total.bytes_saved), percent(total.byte_hit_ratio()))),
         ("Bytes today", format!("{} of {} to clients", percent(today.byte_hit_ratio()), bytes(today.bytes_to_clients))),
-        ("Stored here", format!("{} of {}", bytes(cache.bytes), bytes(cache.limit_bytes))),
+        ("Local cache", format!("{} of {}", bytes(cache.bytes), bytes(cache.limit_bytes))),
         ("Site", format!("{alive}/{} up, load {}, {}", site.nodes.len(), percent(Some(load)), bytes(stored))),
     ];
     let half = width / 2;
@@ -364,16 +364,16 @@ fn set(text: &str, column: Column, width: usize) -> String {
 
 const HELP: [&str; 11] = [
     "q, Esc, Ctrl-C      quit",
-    "Tab, Left, Right    the next or previous panel",
-    "1 to 7              that panel",
-    "Up, Down, Page Up,  another row, which is told in",
-    "Page Down, Home,    full below the table",
+    "Tab, Left, Right    next or previous panel",
+    "1 to 7              go to a panel",
+    "Up, Down, Page Up,  select a row; its details are",
+    "Page Down, Home,    shown below the table",
     "End, j, k",
     "s                   sort by the next column",
-    "r                   the other way round",
-    "t                   an hour, two days, a month",
-    "Ctrl-Z              into the background",
-    "any key             go on",
+    "r                   reverse the sort order",
+    "t                   change the chart time span",
+    "Ctrl-Z              suspend",
+    "any key             close this help",
 ];
 
 fn help(frame: &mut Frame<'_>, area: Rect) {

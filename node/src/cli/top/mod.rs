@@ -32,11 +32,12 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Runs the live view until the user quits or a signal arrives.
 pub(super) fn run(socket: &Path) -> anyhow::Result<ExitCode> {
     if !io::stdout().is_terminal() {
-        let advice = "`imirror top` draws on a terminal, and standard output is none: `imirror status` shows the same once, \
-                      with --json for programs";
+        let advice = "`imirror top` needs a terminal, but standard output is not one. Use `imirror status` instead, with \
+         --json for scripts.";
         return Err(WrongUsage(advice.into()).into());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
     let ended = runtime.block_on(show(socket.to_owned(), Theme::of_environment(|name| std::env::var(name).ok())));
     // Do not wait for a pending request to the node.
     runtime.shutdown_background();
@@ -52,7 +53,7 @@ async fn show(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
     let mut model = Model::default();
     let mut question = Some(ask(&socket, model.span()));
     loop {
-        screen.0.draw(|frame| draw::draw(frame, &model, clock.now(), theme)).context("cannot draw")?;
+        screen.0.draw(|frame| draw::draw(frame, &model, clock.now(), theme)).context("cannot draw on the terminal")?;
         tokio::select! {
             event = keys.next() => match event {
                 Some(Ok(Event::Key(key))) => match model.key(key) {
@@ -67,7 +68,7 @@ async fn show(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
                 },
                 // Other events, such as a resize, only need the redraw at the top of the loop.
                 Some(Ok(_)) => {}
-                Some(Err(error)) => return Err(error).context("cannot read the keyboard"),
+                Some(Err(error)) => return Err(error).context("cannot read keyboard input"),
                 None => return Ok(ExitCode::SUCCESS),
             },
             answer = answer(&mut question) => model.told(answer, clock.now()),
@@ -83,7 +84,7 @@ struct Screen(ratatui::DefaultTerminal);
 
 impl Screen {
     fn open() -> anyhow::Result<Self> {
-        Ok(Self(ratatui::try_init().context("cannot set the terminal up")?))
+        Ok(Self(ratatui::try_init().context("cannot initialise the terminal")?))
     }
 }
 
@@ -103,7 +104,7 @@ struct Ends {
 
 impl Ends {
     fn new() -> anyhow::Result<Self> {
-        let of = |kind| signal(kind).context("cannot wait for signals");
+        let of = |kind| signal(kind).context("cannot install signal handlers");
         Ok(Self {
             terminate: of(SignalKind::terminate())?,
             interrupt: of(SignalKind::interrupt())?,

@@ -47,7 +47,7 @@ impl Panel {
             Self::Downloads => "Downloads",
             Self::Popular => "Popular",
             Self::Repositories => "Repos",
-            Self::Prefetcher => "Helper",
+            Self::Prefetcher => "Prefetch",
             Self::Errors => "Errors",
             Self::Clients => "Clients",
         }

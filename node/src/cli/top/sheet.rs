@@ -64,10 +64,10 @@ const DOWNLOADS: &[Column] =
 const POPULAR: &[Column] = &[Text("PACKAGE"), Number("DEMAND"), Number("COPIES")];
 const REPOSITORIES: &[Column] =
     &[Text("REPOSITORY"), Text("GENERATION"), Number("AGE"), Number("PACKAGES"), Text("FROM")];
-const HELPER: &[Column] = &[Text("AT"), Text("WHAT"), Text("HOW IT STANDS")];
+const HELPER: &[Column] = &[Text("NODE"), Text("ITEM"), Text("STATUS")];
 const CLIENTS: &[Column] =
     &[Text("CLIENT"), Number("LAST SEEN"), Number("REQUESTS"), Number("RECEIVED"), Number("SAVED"), Text("NODE")];
-const ERRORS: &[Column] = &[Number("LAST"), Number("TIMES"), Text("AT"), Text("ASKED FOR"), Text("WHY")];
+const ERRORS: &[Column] = &[Number("LAST"), Number("TIMES"), Text("NODE"), Text("REQUEST"), Text("ERROR")];
 
 impl Sheet {
     /// Returns the number of columns in a panel's table.
@@ -83,13 +83,13 @@ impl Sheet {
     /// Builds a panel's table with the rows in their default order.
     pub(super) fn of(panel: Panel, snapshot: &Snapshot, now: Timestamp) -> Self {
         let (lines, empty) = match panel {
-            Panel::Nodes => (nodes(snapshot), "no node is known"),
-            Panel::Downloads => (downloads(snapshot), "nothing is being downloaded from upstream or peers"),
-            Panel::Popular => (popular(snapshot), "no package has been asked for yet"),
-            Panel::Repositories => (repositories(snapshot, now), "no repository's metadata has passed through yet"),
-            Panel::Prefetcher => (helpers(snapshot), "the helper is off: `helper.enabled` switches it on"),
-            Panel::Errors => (errors(snapshot, now), "nothing has failed of late"),
-            Panel::Clients => (clients(snapshot, now), "no client has got anything yet"),
+            Panel::Nodes => (nodes(snapshot), "No nodes are known."),
+            Panel::Downloads => (downloads(snapshot), "No downloads are in progress."),
+            Panel::Popular => (popular(snapshot), "No packages have been requested yet."),
+            Panel::Repositories => (repositories(snapshot, now), "No repository metadata has been requested yet."),
+            Panel::Prefetcher => (helpers(snapshot), "The prefetcher is disabled. Set `helper.enabled` to enable it."),
+            Panel::Errors => (errors(snapshot, now), "No recent errors."),
+            Panel::Clients => (clients(snapshot, now), "No clients have been served yet."),
         };
         Self { columns: titles(panel), lines, empty }
     }
@@ -227,7 +227,7 @@ fn popular(snapshot: &Snapshot) -> Vec<Line> {
         ],
         tone: Tone::Plain,
         detail: format!(
-            "{}: asked for {:.0} times in the last weeks, {} on nodes of the site",
+            "{}: requested {:.0} times in recent weeks, {} in the site",
             popular.name,
             popular.demand,
             copies(popular.copies)
@@ -248,7 +248,7 @@ fn repositories(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Number(age.as_secs_f64(), duration(age))
         });
         let from = match (&repo.metalink, repo.upstreams.as_slice()) {
-            (Some(metalink), mirrors) => format!("{} mirrors by {metalink}", mirrors.len()),
+            (Some(metalink), mirrors) => format!("{} mirrors listed by {metalink}", mirrors.len()),
             (None, []) => "-".into(),
             (None, [only]) => only.clone(),
             (None, [first, rest @ ..]) => format!("{first} and {} more", rest.len()),
@@ -279,9 +279,9 @@ fn helper(node: &str, helper: &Prefetcher) -> Vec<Line> {
     };
     let plain = |what: &str, how: String| line(Tone::Plain, what, how);
     let mut lines = vec![
-        plain("doing", helper.doing.clone()),
-        plain("packages here", format!("{} of {} wanted", helper.present, helper.wanted)),
-        plain("bytes here", format!("{} of {}", bytes(helper.bytes_present), bytes(helper.bytes_wanted))),
+        plain("state", helper.doing.clone()),
+        plain("packages cached", format!("{} of {} selected", helper.present, helper.wanted)),
+        plain("bytes cached", format!("{} of {}", bytes(helper.bytes_present), bytes(helper.bytes_wanted))),
     ];
     if let Some(current) = &helper.current {
         lines.push(plain("fetching", format!("{} at {}/s", file_name(&current.url), bytes(current.rate))));
@@ -290,13 +290,13 @@ fn helper(node: &str, helper: &Prefetcher) -> Vec<Line> {
         lines.push(plain("time left", duration(Duration::from_secs(seconds))));
     }
     if helper.failed > 0 {
-        let how = format!("{}: `imirror prefetch list` says why", helper.failed);
-        lines.push(line(Tone::Bad, "could not be had", how));
+        let how = format!("{} (see `imirror prefetch list`)", helper.failed);
+        lines.push(line(Tone::Bad, "failed", how));
     }
     if helper.is_cut {
-        lines.push(line(Tone::Warning, "too much", "what counts least is left out".into()));
+        lines.push(line(Tone::Warning, "over the limit", "low-priority packages are skipped".into()));
     }
-    lines.extend(helper.missing.iter().map(|missing| line(Tone::Warning, "in no repository", missing.clone())));
+    lines.extend(helper.missing.iter().map(|missing| line(Tone::Warning, "not found", missing.clone())));
     lines
 }
 
@@ -316,10 +316,15 @@ fn clients(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Text(node.to_owned()),
         ],
         tone: Tone::Bad,
-        detail: format!("{} is refused by {node}: `imirror clients` there says how to permit it", it.name),
+        detail: format!("{} was refused by {node}. Run `imirror clients` there to see how to allow it.", it.name),
     });
     let clients = snapshot.status.clients_of_site().into_iter().map(|(node, it)| Line {
-        detail: format!("{} got {}, {} of it saved, last from {node}", it.name, bytes(it.bytes), bytes(it.bytes_saved)),
+        detail: format!(
+            "{} received {} ({} saved), most recently from {node}",
+            it.name,
+            bytes(it.bytes),
+            bytes(it.bytes_saved)
+        ),
         cells: vec![
             Cell::Text(it.name),
             seen(it.last_seen),
@@ -356,7 +361,7 @@ fn errors(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Text(name.to_owned()),
             Cell::Text(why.to_owned()),
         ];
-        Line { cells, tone: Tone::Warning, detail: format!("not reached at present: {host}") }
+        Line { cells, tone: Tone::Warning, detail: format!("currently unreachable: {host}") }
     });
     hosts.chain(failures).collect()
 }

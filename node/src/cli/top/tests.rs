@@ -111,7 +111,7 @@ fn a_large_screen_and_small_ones() {
     press(&mut model, &[KeyCode::Char('2')]);
     insta::assert_snapshot!("large", seen(&model, 132, 43));
     insta::assert_snapshot!("small", seen(&model, 48, 12));
-    assert_eq!(seen(&model, 39, 30).trim_end(), "too small: 40 by 10 at least");
+    assert_eq!(seen(&model, 39, 30).trim_end(), "Window too small: need 40x10");
     insta::assert_snapshot!("help", {
         press(&mut model, &[KeyCode::Char('?')]);
         seen(&model, 80, 24)
@@ -121,20 +121,23 @@ fn a_large_screen_and_small_ones() {
 #[test]
 fn without_a_node_it_says_so_and_goes_on() {
     let mut model = Model::default();
-    assert_eq!(seen(&model, 80, 24).lines().next(), Some("imirror  asking the node"));
-    let gone = || Err(anyhow::anyhow!("no node is running here"));
+    assert_eq!(seen(&model, 80, 24).lines().next(), Some("imirror  connecting"));
+    let gone = || Err(anyhow::anyhow!("no node is running on this machine"));
     model.told(gone(), Timestamp(NOW.0 - 65_000));
     model.told(gone(), NOW);
-    insta::assert_snapshot!(seen(&model, 80, 24).lines().take(4).collect::<Vec<_>>().join("\n"), @r"
-    imirror  no answer
-    NO ANSWER for 1 min 5 s; it is asked every second
-    no node is running here
-    ");
+    insta::assert_snapshot!(seen(&model, 80, 24).lines().take(4).collect::<Vec<_>>().join("\n"), @r##"
+imirror  no response
+NO RESPONSE for 1 min 5 s; retrying every second
+no node is running on this machine
+"##);
     model.told(Ok(snapshot()), NOW);
     assert_eq!(seen(&model, 80, 24), seen(&live(), 80, 24));
     model.told(gone(), NOW);
     let screen = seen(&model, 80, 24);
-    assert!(screen.contains("NO ANSWER for 0 s; what is below is older") && screen.contains("lab2"), "{screen}");
+    assert!(
+        screen.contains("NO RESPONSE for 0 s; the data below is out of date") && screen.contains("lab2"),
+        "{screen}"
+    );
     let mut degraded = snapshot();
     degraded.health.degraded = vec!["the cache folder is read-only".into(); 9];
     model.told(Ok(degraded), NOW);

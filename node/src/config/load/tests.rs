@@ -171,7 +171,7 @@ fn invalid_values_are_reported_with_file_and_line() {
             "listen = \"3142\"",
             "1: `listen` = \"3142\": expected an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"",
         ),
-        ("\nname = \"a b\"", "2: `name` = \"a b\": expected letters, digits, `-`, `_` and `.`, at most 63"),
+        ("\nname = \"a b\"", "2: `name` = \"a b\": expected at most 63 letters, digits, `-`, `_` or `.`"),
         (
             "[freshness]\nmetadata = \"immutable\"",
             "2: `freshness.metadata` = \"immutable\": expected \"revalidate\" or a duration such as \"60s\"",
@@ -179,7 +179,7 @@ fn invalid_values_are_reported_with_file_and_line() {
         ("[freshness]\nother = \"rfc\"", "2: `freshness.other` = \"rfc\": expected \"pass\" or \"rfc9111\""),
         (
             "[upstream]\nproxy = \"https://u:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@x\"",
-            "2: `upstream.proxy`: expected one proxy, as \"http://HOST:PORT\", \"https://HOST:PORT\" or \"http://USER:PASSWORD@HOST:PORT\". Of a PAC file write the one that stands in it behind `PROXY`; of two proxies the first, or a name that leads to both",
+            "2: `upstream.proxy`: expected a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both",
         ),
         (
             "[clients]\nallow = [\"everybody\"]",
@@ -193,42 +193,39 @@ fn invalid_values_are_reported_with_file_and_line() {
         ("[replication]\nmax_copies = 0", "2: `replication.max_copies`: expected a number from 1 to 255"),
         (
             "[repos.HTTPS]\nupstreams = []",
-            "2: [repos.HTTPS]: a name has letters, digits, `-`, `_` and `+` only, and is not `HTTPS`",
+            "2: [repos.HTTPS]: a repository name can contain only letters, digits, `-`, `_` and `+`, and cannot be `HTTPS`",
         ),
         (
             "[repos.x]\nmetalink = \"https://example.org/metalink\"\nupstreams = [\"https://example.org/x\"]",
-            "2: [repos.x]: `metalink` names the mirrors; `upstreams` cannot stand beside it",
+            "2: [repos.x]: set either `metalink` or `upstreams`, not both",
         ),
         (
             "[repos.x]\nmetalink = \"example.org/metalink\"",
             "2: `repos.x.metalink` = \"example.org/metalink\": expected a URL such as \
-             \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without user",
+             \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without a user name",
         ),
         (
             "[repos.x]\nupstreams = []",
-            "2: [repos.x]: `upstreams` must name at least one mirror, or `metalink` a list of them",
+            "2: [repos.x]: `upstreams` must list at least one mirror, unless `metalink` is set",
         ),
-        ("[repos.x]", "1: [repos.x]: `upstreams` must name at least one mirror, or `metalink` a list of them"),
+        ("[repos.x]", "1: [repos.x]: `upstreams` must list at least one mirror, unless `metalink` is set"),
         (
             "\n[repos.x]\nkeyring = \"/x\"",
-            "2: [repos.x]: `upstreams` must name at least one mirror, or `metalink` a list of them",
+            "2: [repos.x]: `upstreams` must list at least one mirror, unless `metalink` is set",
         ),
         (
             "[repos.x]\nupstreams = [\"http://example.org:99999/x\"]",
             "2: `repos.x.upstreams` = \"http://example.org:99999/x\": expected base URLs such as \
-             \"https://example.org/fedora\", without user or query; a port is at most 65535",
+             \"https://example.org/fedora\", with a valid port and no user name or query string",
         ),
         (
             "cache_size = \"50\"",
             "1: `cache_size` = \"50\": expected a size such as \"50GiB\", or \"80%\" of the file system",
         ),
-        (
-            "cache_dir = \"\"",
-            "1: `cache_dir` = \"\": expected the path of a folder such as \"/srv/imirror\", without `~`",
-        ),
+        ("cache_dir = \"\"", "1: `cache_dir` = \"\": expected a directory path such as \"/srv/imirror\", without `~`"),
         (
             "state_dir = \"~/x\"",
-            "1: `state_dir` = \"~/x\": expected the path of a folder such as \"/srv/imirror\", without `~`",
+            "1: `state_dir` = \"~/x\": expected a directory path such as \"/srv/imirror\", without `~`",
         ),
         (
             "[site]\nseeds = [\"2001:db8::2\"]",
@@ -241,7 +238,7 @@ fn invalid_values_are_reported_with_file_and_line() {
         ),
     ] {
         let error = of_text(text).unwrap_err();
-        assert_eq!(error, format!("the configuration is wrong\n  etc/imirror/imirror.toml:{problem}"));
+        assert_eq!(error, format!("the configuration is invalid\n  etc/imirror/imirror.toml:{problem}"));
     }
     let several = of_text("listen = \"x\"\n[log]\naccess = \"loud\"").unwrap_err();
     assert_eq!(several.lines().count(), 3, "{several}");
@@ -286,7 +283,7 @@ fn flags_override_variables_which_override_files() {
     assert_eq!(origin(&loaded, "listen"), "flag --listen");
     assert_eq!(origin(&loaded, "clients.connect_ports"), "environment IMIRROR_CLIENTS_CONNECT_PORTS");
     assert_eq!(machine.relative(&origin(&loaded, "log.access")), "etc/imirror/imirror.toml:4");
-    assert_eq!(loaded.warnings, ["IMIRROR_PORT is no variable of imirror's; it has no effect"]);
+    assert_eq!(loaded.warnings, ["ignoring the unknown environment variable IMIRROR_PORT"]);
     let named = Overrides { file: Some(machine.0.path().join("missing.toml")), ..Overrides::default() };
     let error = load(&named, &machine.here(true, &[])).unwrap_err().to_string();
     assert!(machine.relative(&error).contains("missing.toml:1: cannot be read: No such file"), "{error}");
@@ -350,7 +347,7 @@ fn environment_proxy_applies_only_if_none_is_configured() {
     let loaded = machine.load(&[socks]).unwrap();
     assert!(loaded.config.upstream.proxy.is_none(), "what is there for other programs keeps no node from starting");
     assert_eq!(loaded.warnings.len(), 1);
-    assert!(loaded.warnings[0].starts_with("http_proxy names a proxy by socks5://"), "{:?}", loaded.warnings);
+    assert!(loaded.warnings[0].starts_with("http_proxy uses socks5://"), "{:?}", loaded.warnings);
     let loaded = machine.load(&[socks, ("HTTPS_PROXY", "http://squid"), ("NO_PROXY", "a, b,c")]).unwrap();
     let proxy = loaded.config.upstream.proxy.as_ref().unwrap();
     assert_eq!((proxy.host.as_str(), proxy.port), ("squid", 1080));
@@ -372,7 +369,7 @@ fn tokens() {
     let missing = machine.load(&[("IMIRROR_SITE_TOKEN_FILE", "/nonexistent/token")]).unwrap();
     let problem = missing.token_problem.unwrap().to_string();
     assert!(
-        problem.contains("IMIRROR_SITE_TOKEN_FILE: the site's token /nonexistent/token: cannot be read"),
+        problem.contains("IMIRROR_SITE_TOKEN_FILE: site token file /nonexistent/token: cannot be read"),
         "{problem}"
     );
     let token = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";

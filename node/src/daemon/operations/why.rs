@@ -48,7 +48,7 @@ impl Parts {
     pub(super) async fn why_of(&self, name: &str) -> Result<Why, Fault> {
         let name = name.trim();
         if name.is_empty() || name.len() > NAME_MAX {
-            return Err(Fault::bad_request("name a package, a file or a URL"));
+            return Err(Fault::bad_request("specify a package name, a file name or a URL"));
         }
         let (here, elsewhere) = tokio::join!(self.known_of(name), self.known_elsewhere(name));
         let files = merged(here?, elsewhere);
@@ -120,7 +120,7 @@ impl Parts {
 }
 
 fn ended(error: JoinError) -> Fault {
-    Fault::internal(format!("the search has ended early: {error}"))
+    Fault::internal(format!("the search was interrupted: {error}"))
 }
 
 /// Returns a URL as it appears in the access log: redacted and without its query string.

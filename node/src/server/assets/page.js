@@ -1,13 +1,13 @@
-// Keeps the overview up to date, draws the chart, and copies recipes. The page is whole without it.
+// Updates the overview, draws the chart and adds copy buttons to commands. The page also works without this script.
 "use strict";
 
 (() => {
   const byId = (id) => document.getElementById(id);
   const RETRY_MS = 15_000;
 
-  // ---- copy ----
+  // ---- Copy buttons ----
 
-  // The clipboard's own interface is for https alone; this one is for all.
+  // The Clipboard API requires HTTPS, so use the older method that also works over plain HTTP.
   const copy = (code) => {
     const selection = getSelection();
     selection.selectAllChildren(code);
@@ -27,13 +27,13 @@
   document.addEventListener("click", (event) => {
     const button = event.target.closest(".command button");
     if (!button) return;
-    button.textContent = copy(button.parentNode.querySelector("code")) ? "Copied" : "Select and copy by hand";
+    button.textContent = copy(button.parentNode.querySelector("code")) ? "Copied" : "Select and copy manually";
     setTimeout(() => (button.textContent = "Copy"), 2000);
   });
 
   offerCopies(document);
 
-  // ---- live ----
+  // ---- Live updates ----
 
   const live = byId("live");
   const shown = new Map();
@@ -41,7 +41,7 @@
   let source = null;
   let retry = 0;
 
-  // Only on a change: a screen reader says it each time.
+  // Update the text only if it changed, because screen readers announce every update.
   const tellState = (text, state) => {
     if (live.textContent !== text) {
       live.textContent = text;
@@ -49,7 +49,7 @@
     }
   };
 
-  // The markup is the node's own, as in the page itself; what came from outside is escaped there.
+  // The node generates this markup and escapes all untrusted text in it, as it does for the initial page.
   const replace = (id, markup) => {
     const part = byId(id);
     const body = part?.querySelector(".body");
@@ -63,7 +63,7 @@
     part.hidden = markup === "";
     for (const input of opened.map(byId).filter(Boolean)) input.checked = true;
     offerCopies(body);
-    // Links and switches are the same as before where they have the same target or name.
+    // Links and checkboxes are matched to their previous versions by target or name.
     const same = active?.id ? `#${CSS.escape(active.id)}` : `[href="${CSS.escape(active?.getAttribute("href") ?? "")}"]`;
     if (active) body.querySelector(same)?.focus();
   };
@@ -79,15 +79,15 @@
       tellState("Live", "on");
     };
     source.onerror = () => {
-      tellState("Not connected, trying again", "off");
-      // A browser does not try again by itself when it was told to come later.
+      tellState("Disconnected, retrying", "off");
+      // Browsers do not reconnect automatically after an error response such as 503.
       if (source.readyState === EventSource.CLOSED) retry = setTimeout(listen, RETRY_MS);
     };
   };
 
   if (live) {
     listen();
-    // A page that nobody sees takes no seat.
+    // The node limits the number of event streams, so a hidden page closes its stream.
     document.addEventListener("visibilitychange", () => {
       source.close();
       clearTimeout(retry);
@@ -96,9 +96,9 @@
     addEventListener("pagehide", () => source.close());
   }
 
-  // ---- chart ----
+  // ---- Chart ----
 
-  // From the bottom up: what the uplink had to bring, then what it was spared.
+  // The bands from bottom to top: upstream traffic first, then the traffic that the cache saved.
   const SOURCES = [
     ["upstream", "Upstream"],
     ["peers", "Peers"],
@@ -107,7 +107,7 @@
   ];
   const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
   const BARS_MIN = 30;
-  // Between two times on the axis, which has no seconds.
+  // The intervals between ticks on the time axis. Labels do not show seconds.
   const MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880, 5760, 11520];
   const POWERS = Array.from({ length: 50 }, (_, i) => 2 ** i);
 
@@ -121,10 +121,10 @@
     return `${bytes.toFixed(unit && bytes < 100 ? 1 : 0)} ${UNITS[unit]}/s`;
   };
 
-  // The axis has room for round numbers only.
+  // Round the axis labels, because there is no space for decimals.
   const tick = (bytes) => rate(bytes).replace(".0 ", " ");
 
-  // Midnight is told by its date.
+  // Label midnight with the date.
   const clock = (seconds) => {
     const at = new Date(seconds * 1000);
     const time = at.toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit" });
@@ -138,7 +138,7 @@
     let fetched = 0;
     let drawn = null;
 
-    // Each band goes up to the sum of itself and those below; the highest is drawn first.
+    // The bands are stacked: each shows its own value plus those below it. The highest is drawn first.
     const data = () => {
       const times = series.upstream.map((_, i) => series.start + i * series.step);
       let below = times.map(() => 0);
@@ -149,7 +149,7 @@
       return [times, ...bands.reverse()];
     };
 
-    // The chart begins when the node did, with room for some bars at least.
+    // Start the chart when the node started, but leave space for a minimum number of bars.
     const begun = () => Math.max(series.upstream.findIndex((rate) => rate != null), 0) * series.step + series.start;
 
     const draw = () => {
@@ -161,7 +161,7 @@
         fill: colour(name),
         stroke: colour(name),
         width: 0,
-        // An interval is as wide as it is long: there is nothing between two of them.
+        // Each bar fills its whole interval, without gaps between bars.
         paths: uPlot.paths.bars({ size: [1, 1000], gap: 0, align: 1 }),
         points: { show: false },
         value: (_, __, ___, at) => rate(series[name][at]),
@@ -187,7 +187,7 @@
       tellLatest();
     };
 
-    // While nobody points at a time, the legend tells the latest.
+    // When the pointer is not over the chart, the legend shows the latest values.
     const tellLatest = () => {
       if (drawn.cursor.left == null || drawn.cursor.left < 0) drawn.setLegend({ idx: series.upstream.length - 1 });
     };

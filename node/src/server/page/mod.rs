@@ -46,7 +46,7 @@ pub(super) fn overview(view: &View<'_>) -> Markup {
         &mut out,
         format_args!(
             "<p class=about>imirror {} at {}, up <span id=up>{}</span> <span id=live role=status></span></p>\n\
-             <noscript><p class=about>Reload the page for newer numbers.</p></noscript>\n",
+             <noscript><p class=about>Reload the page to update the numbers.</p></noscript>\n",
             Escaped(&node.version),
             Escaped(&node.address),
             up(view),
@@ -77,11 +77,11 @@ pub(super) fn overview(view: &View<'_>) -> Markup {
 /// The script shows it.
 const CHART: &str = "\
 <section id=chart aria-labelledby=chart-heading hidden><h2 id=chart-heading>Traffic by source</h2>\
-<div class=spans role=group aria-label=\"Time shown\">\
+<div class=spans role=group aria-label=\"Time span\">\
 <button type=button data-span=hour aria-pressed=true>Hour</button>\
 <button type=button data-span=days aria-pressed=false>Two days</button>\
 <button type=button data-span=month aria-pressed=false>Month</button></div>\
-<div id=plot></div><p class=unseen>The same in numbers is at the end of the page.</p></section>\n";
+<div id=plot></div><p class=unseen>A table at the end of the page shows the same data.</p></section>\n";
 
 /// Returns the news for an open overview, as JSON.
 pub fn event(view: &View<'_>, recent: &Series) -> String {
@@ -95,7 +95,7 @@ fn up(view: &View<'_>) -> String {
 
 /// The page at `/-/why`: what is known of the files that the reader means by a name, or that there are none.
 pub(super) fn why(status: &Status, name: &str, why: &Result<Why, Fault>, now: Timestamp) -> Markup {
-    let mut out = begin(&status.node.name, "What became of a file", Page::Why);
+    let mut out = begin(&status.node.name, "Find a file", Page::Why);
     out += &question(name.trim());
     let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
     match why {
@@ -103,7 +103,7 @@ pub(super) fn why(status: &Status, name: &str, why: &Result<Why, Fault>, now: Ti
         Ok(why) if why.found.is_empty() && !name.trim().is_empty() => push(
             &mut out,
             format_args!(
-                "<p>No client has asked for <strong>{}</strong>, and no repository in use has it. Is it spelt right?</p>",
+                "<p>No client has requested <strong>{}</strong>, and no known repository lists it. Check the spelling.</p>",
                 Escaped(name.trim())
             ),
         ),
@@ -123,7 +123,7 @@ pub(super) fn why(status: &Status, name: &str, why: &Result<Why, Fault>, now: Ti
                 out += "</dl></section>\n";
             }
             if why.more > 0 {
-                push(&mut out, format_args!("<p class=more>and {} more of this name</p>", why.more));
+                push(&mut out, format_args!("<p class=more>and {} more with this name</p>", why.more));
             }
         }
     }
@@ -133,9 +133,9 @@ pub(super) fn why(status: &Status, name: &str, why: &Result<Why, Fault>, now: Ti
 /// The field in which somebody asks for a file.
 fn question(name: &str) -> Markup {
     format!(
-        "<form action=/-/why role=search><label for=name>What became of</label>\
+        "<form action=/-/why role=search><label for=name>Search for</label>\
          <input id=name name=name type=search value=\"{}\" placeholder=\"package, file or URL\" required maxlength=1000>\
-         <button>Look</button></form>\n",
+         <button>Search</button></form>\n",
         Escaped(name)
     )
 }
@@ -146,13 +146,13 @@ pub(super) fn clients(status: &Status, address: &str) -> Markup {
     push(
         &mut out,
         format_args!(
-            "<p class=lead>Run this on a client. Its package managers then ask this node first, and go on without it when it is off.</p>\n{}\n\
+            "<p class=lead>Run this on a client. Its package managers then try this node first, and fall back to upstream when the node is down.</p>\n{}\n\
              <p>The script adds hooks for the package managers and may install a dnf5 plugin. For container tools, pip, Flatpak and \
              OSTree, it edits their settings and starts a local service. It prints what is cached from now on, and how to undo the setup. Without <code>curl</code>, use <code>wget -qO- \
              http://{1}/-/setup</code> instead. On a machine that has only apt, run:</p>\n{2}\n\
-             <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this line, which checks the script \
-             first. Read it from <code>imirror site show</code> on the node itself:</p>\n{3}\n\
-             <h2>By hand</h2><p>These lines make the node a proxy. It caches plain HTTP only, and clients cannot go on without it.</p>\n",
+             <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which checks the script \
+             first. Copy the command from <code>imirror site show</code> on the node itself:</p>\n{3}\n\
+             <h2>Manual setup</h2><p>These settings use the node as a proxy. Only plain HTTP is cached, and clients fail while the node is down.</p>\n",
             command(&text(&setup::command(address))),
             Escaped(address),
             command(&text(&format!(
@@ -189,9 +189,9 @@ pub(super) fn clients(status: &Status, address: &str) -> Markup {
     push(
         &mut out,
         format_args!(
-            "<section aria-labelledby=lists><h2 id=lists>Lists of all nodes, for clients that choose</h2>\
-             <p>HOST/PATH is the mirror that you use now. The lists name the live nodes, the least busy first, and end with \
-             the mirror itself, so that nothing fails when the nodes are gone.</p>{}</section>\n",
+            "<section aria-labelledby=lists><h2 id=lists>Mirror lists and proxy auto-configuration</h2>\
+             <p>Replace HOST/PATH with your current mirror. Each list contains the nodes that are up, least busy first, followed by \
+             the mirror itself as a fallback.</p>{}</section>\n",
             command(&format!(
                 "# dnf: metalink=\nhttp://{0}/-/metalink/HOST/PATH\n\n# apt: mirror+http: in place of http:\n\
                  http://{0}/-/mirrors/HOST/PATH.txt\n\n# browsers and desktops: automatic proxy configuration\n\
@@ -237,7 +237,7 @@ fn begin(name: &str, title: &str, page: Page) -> Markup {
     )
 }
 
-const END: &str = "</main>\n<footer><p>For programs: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p>\
+const END: &str = "</main>\n<footer><p>For scripts and monitoring: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p>\
 </footer></body></html>\n";
 
 #[cfg(test)]

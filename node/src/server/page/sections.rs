@@ -32,10 +32,10 @@ pub(super) const SECTIONS: [Section; 13] = [
     Section { id: "clients", heading: "Clients", render: clients },
     Section { id: "popular", heading: "Popular", render: popular },
     Section { id: "repositories", heading: "Repositories", render: repositories },
-    Section { id: "helper", heading: "Helper", render: helpers },
+    Section { id: "helper", heading: "Prefetcher", render: helpers },
     Section { id: "servers", heading: "Savings by server", render: servers },
     Section { id: "errors", heading: "Recent errors", render: errors },
-    Section { id: "traffic", heading: "Traffic by the hour", render: traffic },
+    Section { id: "traffic", heading: "Traffic per hour", render: traffic },
 ];
 
 /// For whoever has just started the node: it goes away with the first request of a client.
@@ -44,8 +44,8 @@ fn start(view: &View<'_>) -> Markup {
         return Markup::new();
     }
     format!(
-        "<p>Nobody has used this node yet. Type this line on each client, whatever distribution it runs:</p>{}\
-         <p>For a second node type <code>imirror site show</code> on this machine: it prints the line for the other one.</p>",
+        "<p>No clients have used this node yet. Run this command on each client:</p>{}\
+         <p>To add another node, run <code>imirror site show</code> on this machine and follow the instructions.</p>",
         command(&text(&setup::command(&view.status.node.address)))
     )
 }
@@ -62,13 +62,13 @@ fn trouble(view: &View<'_>) -> Markup {
         );
     }
     if !out.is_empty() {
-        out += "<p>Run <code>imirror doctor</code> on that machine: it says what to do.</p>";
+        out += "<p>Run <code>imirror doctor</code> on that machine for advice.</p>";
     }
     for node in &view.status.site.gone {
         push(
             &mut out,
             format_args!(
-                "<p class=bad><strong>{} has been missing for {}.</strong> It was at {}. Look at <code>systemctl status imirror</code> there.</p>",
+                "<p class=bad><strong>{} has been missing for {}.</strong> Its address was {}. Run <code>systemctl status imirror</code> on that machine.</p>",
                 Escaped(&node.name),
                 duration(std::time::Duration::from_secs(node.seconds)),
                 Escaped(&node.address)
@@ -106,7 +106,8 @@ fn clients(view: &View<'_>) -> Markup {
     columns.extend(view.status.has_others().then_some(Text("By")));
     out += &table("Refused clients", &columns, &view.status.refused_of_site().iter().map(row).collect::<Vec<_>>());
     if !view.status.permit.is_empty() {
-        out += "<p>To serve those that this node has refused, write this to its configuration, and restart it:</p>";
+        out +=
+            "<p>To allow the clients that this node refused, add these lines to its configuration and restart it:</p>";
         out += &command(&text(&format!("[clients]\n{}", view.status.permit)));
     }
     out
@@ -135,8 +136,8 @@ fn figure(name: &str, value: &str, note: &str) -> Markup {
 fn figures(view: &View<'_>) -> Markup {
     let (cache, history) = (&view.status.cache, &view.status.site.history);
     let time = |sums: &Sums| match sums.time_saved() {
-        Some(time) if time.as_secs() > 0 => format!("about {} of the uplink", duration(time)),
-        _ => "that did not cross the uplink".into(),
+        Some(time) if time.as_secs() > 0 => format!("about {} of download time", duration(time)),
+        _ => "of upstream traffic".into(),
     };
     let today = &history.today;
     let mut out = Markup::from("<dl>");
@@ -147,19 +148,19 @@ fn figures(view: &View<'_>) -> Markup {
     let sent = format!("of {} today", bytes(today.bytes_to_clients));
     out += &figure("Hits by byte", &percent(today.byte_hit_ratio()), &sent);
     let fill = format!(
-        "<meter min=0 max={1} value={0} aria-label=\"Room in use\"></meter> of {2}{3}",
+        "<meter min=0 max={1} value={0} aria-label=\"Cache usage\"></meter> of {2}{3}",
         cache.bytes,
         cache.limit_bytes.max(1),
         bytes(cache.limit_bytes),
         cache.shares(bytes).map(|shares| format!(": {shares}")).unwrap_or_default(),
     );
-    out += &figure("Stored here", &bytes(cache.bytes), &fill);
-    out += &figure("Objects here", &number(cache.objects), "packages, lists and images");
+    out += &figure("Cached on this node", &bytes(cache.bytes), &fill);
+    out += &figure("Objects on this node", &number(cache.objects), "packages, metadata and images");
     let nodes = &view.status.site.nodes;
     if nodes.len() > 1 {
         let (objects, stored) = nodes.iter().fold((0, 0), |(o, b), node| (o + node.objects, b + node.bytes));
         let note = format!("{} on {}", plural(objects, "object"), plural(nodes.len() as u64, "node"));
-        out += &figure("Stored in the site", &bytes(stored), &note);
+        out += &figure("Cached in the site", &bytes(stored), &note);
     }
     out + "</dl>"
 }
@@ -265,7 +266,7 @@ fn repositories(view: &View<'_>) -> Markup {
             false => format!("{0}<small>http://{1}/{0}/</small>", Escaped(&repo.name), Escaped(node)),
         };
         let from = match (&repo.metalink, repo.upstreams.as_slice()) {
-            (Some(metalink), all) => format!("{} by {}", plural(all.len() as u64, "mirror"), Escaped(metalink)),
+            (Some(metalink), all) => format!("{} listed by {}", plural(all.len() as u64, "mirror"), Escaped(metalink)),
             (None, [first]) => text(first),
             (None, [first, rest @ ..]) => format!("{} and {} more", Escaped(first), rest.len()),
             (None, []) => "–".into(),
@@ -279,7 +280,7 @@ fn repositories(view: &View<'_>) -> Markup {
             from,
         ]
     };
-    let columns = [Head("Repository"), Text("Generation"), Number("Age"), Number("Packages"), Text("Upstream")];
+    let columns = [Head("Repository"), Text("Published"), Number("Age"), Number("Packages"), Text("Upstream")];
     table("Repositories", &columns, &view.status.repos_of_site().into_iter().map(row).collect::<Vec<_>>())
 }
 
@@ -302,10 +303,10 @@ fn helper(helper: &Prefetcher) -> Markup {
     let missing: String = missing.collect();
     let missing = match missing.is_empty() {
         true => String::new(),
-        false => format!("<p>In no repository that clients use:</p><ul>{missing}</ul>"),
+        false => format!("<p>Not found in any repository that clients use:</p><ul>{missing}</ul>"),
     };
     format!(
-        "<p><progress max={} value={} aria-label=\"Packages present\"></progress> {} of {} wanted packages are here; {}.</p>{current}{missing}",
+        "<p><progress max={} value={} aria-label=\"Packages present\"></progress> {} of {} selected packages are cached; {}.</p>{current}{missing}",
         helper.wanted.max(1),
         helper.present,
         number(helper.present),
@@ -329,7 +330,7 @@ fn errors(view: &View<'_>) -> Markup {
         let at = at(view, node).map_or_else(Markup::new, |node| format!("<small>at {node}</small>"));
         vec![file(&failure.what) + &at, text(&failure.why), number(failure.times), ago]
     };
-    let columns = [Column::Head("Asked for"), Column::Text("Why"), Column::Number("Times"), Column::Number("Last")];
+    let columns = [Column::Head("Request"), Column::Text("Error"), Column::Number("Times"), Column::Number("Last")];
     let errors = view.status.errors_of_site();
     table("Recent errors", &columns, &errors.iter().take(ERRORS_SHOWN).map(row).collect::<Vec<_>>())
 }
@@ -350,11 +351,11 @@ fn traffic(view: &View<'_>) -> Markup {
     let columns = [
         Column::Head("Hour"),
         Column::Number("To clients"),
-        Column::Number("From here"),
+        Column::Number("From this node"),
         Column::Number("From peers"),
         Column::Number("From upstream"),
         Column::Number("Requests"),
         Column::Number("Hits"),
     ];
-    table("Traffic by the hour", &columns, &view.hours.iter().map(row).collect::<Vec<_>>())
+    table("Traffic per hour", &columns, &view.hours.iter().map(row).collect::<Vec<_>>())
 }

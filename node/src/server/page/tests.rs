@@ -26,10 +26,10 @@ fn the_page_shows_what_there_is() {
     for text in [
         "<h1>lab1</h1>",
         "up <span id=up>2 h</span>",
-        "<dt>Saved today</dt><dd>2.0 GiB</dd><dd class=note>about 20 min of the uplink</dd>",
-        "<dt>Saved in total</dt><dd>60.0 GiB</dd><dd class=note>that did not cross the uplink</dd>",
+        "<dt>Saved today</dt><dd>2.0 GiB</dd><dd class=note>about 20 min of download time</dd>",
+        "<dt>Saved in total</dt><dd>60.0 GiB</dd><dd class=note>of upstream traffic</dd>",
         "of 50.0 GiB</dd>",
-        "<dt>Objects here</dt><dd>4,711</dd>",
+        "<dt>Objects on this node</dt><dd>4,711</dd>",
         "192.0.2.7</th><td role=cell class=number data-name=\"Last seen\">2 h ago</td>",
         "198.51.100.7</th>",
         "allow = [&quot;private&quot;, &quot;198.51.100.7&quot;]",
@@ -48,7 +48,7 @@ fn the_page_shows_what_there_is() {
         assert!(page.contains(text), "{text} is not in\n{page}");
     }
     assert!(page.contains("<section id=helper aria-labelledby=helper-heading hidden>"), "there is nothing to show");
-    assert!(!page.contains("Stored in the site"), "it is alone");
+    assert!(!page.contains("Cached in the site"), "it is alone");
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn the_sums_of_the_site_are_shown_on_every_node() {
     (other.id, other.name, other.objects, other.bytes) = ("x".into(), "lab2".into(), 289, 4 << 30);
     status.site.nodes.push(other);
     let page = shown(&status, &Health::default());
-    assert!(page.contains("<dt>Stored in the site</dt><dd>16.0 GiB</dd><dd class=note>5,000 objects on 2 nodes</dd>"));
+    assert!(page.contains("<dt>Cached in the site</dt><dd>16.0 GiB</dd><dd class=note>5,000 objects on 2 nodes</dd>"));
     assert!(page.contains("<a href=\"http://192.0.2.1:3142/-/\">lab2</a>"), "{page}");
 }
 

@@ -82,7 +82,7 @@ impl Site {
         };
         let site = |mut its: Vec<&str>| {
             its.sort_unstable();
-            format!("another site is here ({}). To join it: `imirror site show` there", names(&its))
+            format!("another site was found ({}). To join it, run `imirror site show` there", names(&its))
         };
         sites.into_values().map(site).collect()
     }

@@ -73,9 +73,11 @@ impl Request {
         match (self.outcome, &self.node) {
             (None, _) => format!("status {}", self.status),
             (Some(Outcome::Miss), _) if matches!(self.status, 404 | 410) => {
-                format!("upstream has none (status {})", self.status)
+                format!("not found upstream (status {})", self.status)
             }
-            (Some(Outcome::Miss), _) if self.status >= 400 => format!("upstream refuses it (status {})", self.status),
+            (Some(Outcome::Miss), _) if self.status >= 400 => {
+                format!("upstream returned an error (status {})", self.status)
+            }
             (Some(outcome), None) => outcome.in_words().into(),
             (Some(outcome), Some(node)) => outcome.in_words().replace("this node", node),
         }
@@ -101,14 +103,14 @@ impl Found {
             Some(stored) => {
                 let confirmed = match stored.confirmed_at == stored.stored_at {
                     true => String::new(),
-                    false => format!(", confirmed by upstream {}", ago(stored.confirmed_at)),
+                    false => format!(", revalidated {}", ago(stored.confirmed_at)),
                 };
-                ("here", format!("{}, stored {}{confirmed}", bytes(stored.bytes), ago(stored.stored_at)))
+                ("this node", format!("{}, cached {}{confirmed}", bytes(stored.bytes), ago(stored.stored_at)))
             }
-            None => ("here", "not stored".into()),
+            None => ("this node", "not cached".into()),
         });
         if !self.now.nodes.is_empty() {
-            lines.push(("elsewhere", format!("{} of this site", self.now.nodes.join(", "))));
+            lines.push(("other nodes", self.now.nodes.join(", ")));
         }
         let for_client = |request: &Request| match request.client.as_str() {
             "" => String::new(),
@@ -123,14 +125,14 @@ impl Found {
         }
         for (i, request) in self.requests.iter().take(LINES_MAX).enumerate() {
             let how = request.answer();
-            let name = if i == 0 { "asked for" } else { "" };
+            let name = if i == 0 { "requested" } else { "" };
             lines.push((name, format!("{}{}: {how}", ago(request.at), for_client(request))));
         }
         if self.requests.len() > LINES_MAX {
-            lines.push(("", format!("and {} times before", self.requests.len() - LINES_MAX)));
+            lines.push(("", format!("and {} earlier requests", self.requests.len() - LINES_MAX)));
         }
         for (i, reason) in self.reasons.iter().take(LINES_MAX).enumerate() {
-            lines.push((if i == 0 { "the log says" } else { "" }, format!("{}: {}", ago(reason.at), reason.why)));
+            lines.push((if i == 0 { "log" } else { "" }, format!("{}: {}", ago(reason.at), reason.why)));
         }
         lines.push(("next time", self.now.would.clone()));
         lines

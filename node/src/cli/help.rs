@@ -1,0 +1,69 @@
+//! Groups the subcommands in `imirror --help`. clap can only print them as a single list.
+
+use std::fmt::Write as _;
+
+use clap::builder::StyledStr;
+use clap::{Command, Subcommand};
+
+/// The headings and their subcommands, in display order.
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("Everyday commands", &["status", "top", "why", "doctor", "nodes", "clients"]),
+    ("Set up nodes and clients", &["run", "install", "uninstall", "site", "join", "config", "client-config"]),
+    ("Manage the cache", &["lookup", "purge", "verify", "prefetch", "drain"]),
+    ("Integrate with Squid and apt", &["squid-config", "squid-rewrite", "squid-store-id", "apt-proxy-detect"]),
+    ("Generate documentation and completions", &["man", "completions"]),
+];
+
+/// Returns the clap template for the top-level help.
+pub(super) fn template() -> StyledStr {
+    let all = super::Verb::augment_subcommands(Command::new("imirror"));
+    let (header, literal) = (all.get_styles().get_header(), all.get_styles().get_literal());
+    let width = all.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    for (heading, names) in GROUPS {
+        let _ = writeln!(text, "\n{header}{heading}:{header:#}");
+        for name in names {
+            let summary = all.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+            let _ = writeln!(text, "  {literal}{name:width$}{literal:#}  {summary}");
+        }
+    }
+    text += "\nRun `imirror help COMMAND` for details and examples.\n";
+    let _ = write!(text, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    text.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+    use crate::cli::Arguments;
+
+    #[test]
+    fn every_subcommand_is_in_exactly_one_group() {
+        let command = Arguments::command();
+        let mut defined: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        defined.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, defined);
+    }
+
+    #[test]
+    fn every_subcommand_has_long_help_and_examples_that_parse() {
+        let root = Arguments::command();
+        let mut pending: Vec<&Command> = root.get_subcommands().collect();
+        while let Some(command) = pending.pop() {
+            pending.extend(command.get_subcommands());
+            let name = command.get_name();
+            assert!(command.get_long_about().is_some(), "{name} has no long help");
+            let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(examples.lines().count() > 1, "{name} has no example");
+            for example in examples.lines().skip(1) {
+                let words: Vec<&str> = example.split_whitespace().skip_while(|word| *word == "sudo").collect();
+                assert!(words.contains(&name), "{example} is not an example of {name}");
+                Arguments::try_parse_from(words).unwrap_or_else(|error| panic!("{example}: {error}"));
+            }
+        }
+    }
+}
