@@ -99,7 +99,7 @@ impl<'a> MultiSource<'a> {
                 self.happened(event, hasher)?;
             }
             if !std::mem::replace(&mut has_begun, true) {
-                // Yield to the reader that waits for the first chunk, because it may run on this thread (see `launch`).
+                // Yield to the reader that waits for the first chunk, because it may run on this thread.
                 tokio::task::yield_now().await;
             }
             if !self.download.worth_finishing() {

@@ -1,4 +1,4 @@
-//! Limits downloads that nobody waits for yet. As soon as a client reads one, it runs at full speed.
+//! Throttles prefetch downloads. As soon as a client reads one, it runs at full speed.
 
 use std::time::Duration;
 
@@ -8,11 +8,12 @@ use tokio::time::Instant;
 use super::Download;
 use crate::os::rate::Limiter;
 
-/// Prefetching pauses while clients download from upstream. A piece is still received now and then, or the server would close the connection.
+/// Longest pause in prefetching while clients download from upstream. After a longer pause the server might close the
+/// connection.
 const YIELD_MAX: Duration = Duration::from_secs(20);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// The pace of all that is fetched ahead.
+/// The throttle that all prefetch downloads share.
 #[derive(Debug)]
 pub struct Pace {
     limiter: Limiter,
@@ -20,17 +21,17 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Bytes a second of all that keep to it; `None` is no limit.
+    /// Creates a throttle with a combined rate limit. `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
         Self { limiter: Limiter::new(bytes_per_second), is_open: watch::Sender::new(true) }
     }
 
-    /// Whether anything may come now.
+    /// Resumes or pauses all throttled downloads.
     pub fn open(&self, is_open: bool) {
         self.is_open.send_if_modified(|was| std::mem::replace(was, is_open) != is_open);
     }
 
-    /// Bytes have come: waits until the next may.
+    /// Accounts for `bytes` received, and waits until the download may continue.
     async fn keep(&self, bytes: u64, clients_wait: impl Fn() -> bool) {
         tokio::time::sleep(self.limiter.take(bytes, Instant::now())).await;
         let yielded = async {
@@ -39,13 +40,13 @@ impl Pace {
             }
         };
         let _ = tokio::time::timeout(YIELD_MAX, yielded).await;
-        // Nobody closes it for ever.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;
     }
 }
 
 impl Download {
-    /// Waits with a download that nobody reads as long as its pace demands.
+    /// Waits as long as the throttle requires, or until a reader joins.
     pub(super) async fn keep_pace(&self, bytes: u64) {
         let Some(pace) = &self.terms.pace else { return };
         tokio::select! {

@@ -1,5 +1,7 @@
-//! From the site, before upstream is asked: a node that has it or is getting it; else the permission to fetch it for all, or the duty to ask
-//! for all whether it is current. [`Turns`] chooses whom to ask, for the first byte of a content and for each gap in it.
+//! Fetches from peers before going upstream.
+//!
+//! If no peer has the content or is downloading it, this node gets a lease to download or revalidate it for the whole
+//! site. [`Turns`] chooses the source for the first byte and for each later gap.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -27,31 +29,32 @@ use crate::rules::version::Comparison;
 use crate::rules::{Reuse, Version};
 use crate::store::{GroupList, ObjectId};
 
-/// Peers to which the site sends this node in turn, when one after the other breaks off.
+/// Maximum number of times that a fetch asks the coordinator for a peer to follow.
 const FOLLOWED_MAX: usize = 4;
 
-/// Peers that one download tries.
+/// Maximum number of peers that one download tries.
 const PEERS_MAX: usize = 8;
 
-/// For the first words of a peer that the site has named; while it waits itself it says so.
+/// Timeout for the first message from a peer. A peer that is itself still waiting reports that within this time.
 pub(super) const FIRST_BYTE: Duration = Duration::from_millis(500);
 
-/// Longest package that is copied whole before a client gets the first byte, in bytes: on a site's slowest wires it takes some seconds.
+/// Largest package, in bytes, that is copied and verified completely before a client gets the first byte. This takes a
+/// few seconds on a slow LAN.
 const COMPARED_MAX: u64 = 64 * 1024 * 1024;
 
-/// The duties and permissions that the site has given this node.
+/// The leases that this node holds for one fetch.
 #[derive(Default)]
 pub(crate) struct Permission {
-    /// To fetch.
+    /// The lease to download the content from upstream.
     pub(super) grant: Option<Grant>,
-    /// To ask whether it is current.
+    /// The lease to revalidate the content with upstream.
     asking: Option<Asking>,
-    /// Peers wait until the download has begun.
+    /// Makes peer requests for the content wait until the download has started.
     _announcement: Option<watch::Sender<()>>,
 }
 
 impl Permission {
-    /// The others learn what upstream has said.
+    /// Reports upstream's current version to the other nodes, if this node holds the revalidation lease.
     pub(crate) fn learned(&mut self, fetch: &Fetch, fetched: &Fetched) {
         let version = match (fetched, &fetch.cached) {
             (Fetched::Confirmed, Some(entry)) | (Fetched::Replaced(entry), _) => version_name(&entry.head.fields),
@@ -64,25 +67,26 @@ impl Permission {
     }
 }
 
-/// A peer that probably has something, or is getting it.
+/// A peer that probably has the content or is downloading it.
 struct Candidate {
     peer: NodeId,
-    /// The peer's name for it.
+    /// The key under which the peer has the content.
     name: KeyHash,
-    /// For its first words.
+    /// Timeout for the peer's first message.
     patience: Duration,
-    /// Is it worth storing here, too?
+    /// Whether this node should cache its own copy.
     keep: bool,
 }
 
 impl Candidate {
-    /// One to which the site has sent this node.
+    /// Creates a candidate for a peer that the coordinator has named.
     fn named(peer: NodeId, name: KeyHash) -> Self {
         Self { peer, name, patience: FIRST_BYTE, keep: true }
     }
 }
 
-/// The order in which a content is asked for: nodes that probably have it, then those to which the site sends this one, then upstream.
+/// Selects sources in order: peers that probably have the content, then peers that the coordinator names, then
+/// upstream.
 struct Turns {
     key: KeyHash,
     known: VecDeque<Candidate>,
@@ -90,7 +94,8 @@ struct Turns {
 }
 
 impl Turns {
-    /// The next node, else upstream's turn, with the site's permission if it has given one. `broken` is the peer that has been asked last, in vain.
+    /// Returns the next peer to try. `Err` means that upstream is next, and carries the download lease if one was
+    /// granted. `broken` is the peer that failed last.
     async fn next(&mut self, site: &Site, broken: Option<NodeId>) -> Result<Candidate, Option<Grant>> {
         if let Some(candidate) = self.known.pop_front() {
             return Ok(candidate);
@@ -106,7 +111,7 @@ impl Turns {
     }
 }
 
-/// Returns the nodes that probably have what is known by these names, or are getting it, the best first.
+/// Returns the peers that probably have or are downloading the content under any of these keys, best first.
 fn candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<Candidate> {
     let of_name = |name| {
         let plan = site.plan(&name);
@@ -148,7 +153,8 @@ impl Fetcher {
 
     /// Fetches from a peer that has the content or is downloading it, or returns the lease to fetch from upstream.
     async fn fetch_from_peers(&self, fetch: &Fetch) -> Result<Fetched, Permission> {
-        // An object at a single node may be wanted by others in this very moment: the site says who reads from whom.
+        // If only one node has the object, let the coordinator choose the source, because other nodes may be requesting
+        // it at the same time.
         let is_sole = self.site.plan(&fetch.key).is_sole();
         let known = if is_sole { VecDeque::new() } else { candidates(&self.site, fetch.names()) };
         let mut turns = Turns { key: fetch.key, known, follows: FOLLOWED_MAX };
@@ -181,7 +187,8 @@ impl Fetcher {
         }
     }
 
-    /// Has anybody in the site asked upstream about what is stored here, or is anybody asking?
+    /// Revalidates the cached version using a peer's recent or pending revalidation. Otherwise returns the lease to
+    /// revalidate it with upstream.
     async fn confirm_with_site(&self, fetch: &Fetch) -> Result<Fetched, Permission> {
         let Some(entry) = fetch.cached.as_ref().filter(|_| !self.site.is_alone()) else {
             return Err(Permission::default());
@@ -199,7 +206,7 @@ impl Fetcher {
                 self.store.confirm_as_of(entry, self.clock.now().before(age));
                 Ok(Fetched::Confirmed)
             }
-            // A version that a peer has got from upstream, and this node has not.
+            // A peer has received a different version from upstream, so fetch it from that peer.
             Confirmation::Known { version, by, .. } => {
                 let newer = self.open_at_peer(fetch, &Candidate::named(by, fetch.key)).await;
                 // A peer that could not store the new version still offers its old one.
@@ -215,9 +222,10 @@ impl Fetcher {
         }
     }
 
-    /// A download from a peer that has it, or is getting it, already. Upstream is not asked.
+    /// Starts a download from a peer that has the content or is downloading it. Returns `None` instead of going
+    /// upstream.
     pub(crate) async fn fetch_only_from_peers(&self, fetch: &Fetch) -> Option<Arc<Download>> {
-        // A signed file comes only from nodes that have been asked for its signature, too.
+        // Metadata that must be verified has to be fetched together with its signature.
         if self.options.keyring(&fetch.url).is_some() {
             return None;
         }
@@ -226,7 +234,7 @@ impl Fetcher {
                 Some((source, offer)) => self.accept_offer(fetch, &candidate, source, offer).await,
                 None => None,
             };
-            // Somebody else may have been quicker.
+            // Another request may have started the download in the meantime.
             if let Some(download) = got.or_else(|| self.downloads.join(&fetch.key)) {
                 return Some(download);
             }
@@ -234,7 +242,7 @@ impl Fetcher {
         None
     }
 
-    /// Asks peers about it, and returns the first answer with its peer. No content is moved.
+    /// Returns the first peer that offers the content, and its offer, without transferring the body.
     pub(crate) async fn head_from_peers(&self, fetch: &Fetch) -> Option<(NodeId, Offer)> {
         for candidate in candidates(&self.site, fetch.names()) {
             let offer = self.site.head(candidate.peer, &candidate.name, candidate.patience).await;
@@ -245,7 +253,7 @@ impl Fetcher {
         None
     }
 
-    /// Reads what a key names from a peer into the store; says whether it is there now. Upstream is not asked.
+    /// Replicates the object with this key from a peer. Returns whether it is now cached locally.
     pub async fn copy(&self, key: KeyHash, from: NodeId) -> bool {
         if self.store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
             return true;
@@ -278,14 +286,15 @@ impl Fetcher {
         source: PeerSource,
         offer: Offer,
     ) -> Option<Arc<Download>> {
-        // It may be an earlier content of the same name and length: then nobody gets a byte of it before it has been compared.
+        // The peer may have an earlier build with the same name and length. If so, verify all of it before serving any
+        // bytes.
         let is_sure = is_same(fetch, &candidate.name, &offer) || offer.object.is_none();
         let mut download = self.download_from_peer(fetch, candidate.name, source, offer);
-        // Metadata is small, and asked for by everybody.
+        // Always cache metadata, because it is small and every client requests it.
         download.terms.keep = candidate.keep || !is_sure || fetch.wanted.class != Class::Package;
         let download = self.start(download).ok()?;
         if !is_sure && download.stored().await.is_none() {
-            // That says nothing of upstream.
+            // A mismatch in a peer's copy does not mean that upstream contradicts the checksum.
             self.contradicted.remove(&fetch.key);
             return None;
         }
@@ -298,7 +307,8 @@ impl Fetcher {
         got.filter(|(_, offer)| self.will_do(fetch, name, offer))
     }
 
-    /// May what a peer has under a name be what is wanted? It may not have heard yet that it is to be forgotten.
+    /// Returns whether a peer's offer may be the expected content. Purged content is rejected, because the peer may not
+    /// have received the purge order yet.
     fn will_do(&self, fetch: &Fetch, name: &KeyHash, offer: &Offer) -> bool {
         (is_same(fetch, name, offer) || may_be_same(fetch, offer))
             && !self.is_forgotten(&fetch.url, *name, &offer.described.url, offer.confirmed_age)
@@ -319,12 +329,14 @@ fn is_unconfirmed_metadata(fetch: &Fetch, download: &Download) -> bool {
     fetch.wanted.class != Class::Package && may_be_outdated && download.expected().is_some()
 }
 
-/// Is it surely what is wanted? What a peer has by its URL is, if the peer has checked it against the same digest.
+/// Returns whether the offer is certainly the expected content, because it has the same key or the peer has verified
+/// the same digest.
 fn is_same(fetch: &Fetch, name: &KeyHash, offer: &Offer) -> bool {
     *name == fetch.key || offer.described.digest.as_ref() == fetch.wanted.digest()
 }
 
-/// A peer that has not read the repository's list knows no digest of a package, or one of another kind.
+/// Returns whether a package offer is worth downloading and verifying. A peer that has not parsed the package index has
+/// no digest for it, or one of a different algorithm.
 fn may_be_same(fetch: &Fetch, offer: &Offer) -> bool {
     let kind = |digest: &Digest| digest.algorithm();
     fetch.wanted.class == Class::Package
@@ -332,7 +344,8 @@ fn may_be_same(fetch: &Fetch, offer: &Offer) -> bool {
         && offer.total.is_some_and(|total| Some(total) == fetch.wanted.size() && total <= COMPARED_MAX)
 }
 
-/// A name for what upstream has, that all nodes give it alike; `None` where upstream has no validators.
+/// Derives a version ID from upstream's validators, which is the same on all nodes. Returns `None` if there are no
+/// validators.
 fn version_name(fields: &HeaderMap) -> Option<protocol::Version> {
     let value = |name: HeaderName| fields.get(name).map_or(&b""[..], |value| value.as_bytes());
     let (tag, date) = (value(ETAG), value(LAST_MODIFIED));
@@ -344,16 +357,16 @@ fn version_name(fields: &HeaderMap) -> Option<protocol::Version> {
     Some(protocol::Version(name))
 }
 
-/// The links between a download and the site.
+/// The state of a download that concerns peers and the coordinator.
 #[derive(Default)]
 pub(super) struct Ties {
-    /// The permission to fetch it from upstream, which also tells the others that the download goes on.
+    /// The download lease, which also reports progress to the other nodes.
     pub(super) grant: Option<Grant>,
-    /// The object that it is, if a peer has said so.
+    /// The expected object ID, if a peer has reported one.
     object: Option<ObjectId>,
-    /// How to check parts of it from other peers.
+    /// The hashes for verifying ranges that come from other peers.
     list: Option<Arc<GroupList>>,
-    /// From whom it comes, and came in vain: they are not asked again.
+    /// The current peer and those that have failed. They are not tried again.
     pub(super) peers: BTreeSet<NodeId>,
     last: Option<NodeId>,
     /// The peer that the download started with, and the key under which that peer has the content.
@@ -377,7 +390,7 @@ impl Ties {
         ties
     }
 
-    /// Returns the facts that a peer's answer has to agree with.
+    /// Returns what is known about the object, which a peer's response must match.
     fn known(&self) -> Known {
         match (&self.list, self.object) {
             (Some(list), _) => Known::List(list.clone()),
@@ -388,24 +401,25 @@ impl Ties {
 }
 
 impl Download {
-    /// The node of the site that it comes from, if any.
+    /// Returns the peer that supplies this download, if any.
     pub fn peer(&self) -> Option<NodeId> {
         let ties = self.ties.lock();
         ties.last.filter(|_| ties.grant.is_none())
     }
 
-    /// Returns the object that it has to be, if a peer has said so: one that has all of it.
+    /// Returns the expected object ID, if a peer that has the complete object has reported it.
     pub fn expected(&self) -> Option<ObjectId> {
         self.ties.lock().object
     }
 
-    /// The missing bytes from a peer that has them, or is getting them. `None`: from upstream, with the permission of the site.
+    /// Opens `gap` at a peer that has the bytes or is downloading them. Returns `None` if they must come from upstream,
+    /// in which case the download keeps any lease that was granted.
     pub(super) async fn ask_peers(&self, gap: &Range<u64>) -> Option<PeerSource> {
         if !self.plan().class.is_ours() {
             return None;
         }
         let site = &self.fetcher.site;
-        // With the permission of the site nobody else is followed.
+        // The holder of the download lease must not follow another node.
         let follows = if self.ties.lock().grant.is_some() { 0 } else { FOLLOWED_MAX };
         let mut turns = Turns { key: self.key(), known: candidates(site, [self.key()]), follows };
         loop {
@@ -419,7 +433,7 @@ impl Download {
                 }
             };
             if !is_known {
-                // A peer that has sent bytes before may have been cut off for a moment only.
+                // Retry a peer that the coordinator names, because its earlier failure may have been temporary.
                 self.ties.lock().peers.remove(&candidate.peer);
             }
             if let Some(found) = self.try_peer(&candidate, gap).await {
@@ -443,7 +457,7 @@ impl Download {
         Some(source)
     }
 
-    /// A part of this very version from a peer.
+    /// Opens a range of this exact version at a peer.
     pub(super) async fn open_at_peer(
         &self,
         peer: NodeId,
@@ -488,7 +502,8 @@ impl Download {
         None
     }
 
-    /// Two versions are never spliced: it is the same object, or has the same validators and length.
+    /// Returns whether the offer is the same object, or has the same validators and length. Bytes from two versions
+    /// must never be joined.
     fn is_same_version(&self, offer: &Offer) -> bool {
         match (self.expected(), offer.object) {
             (Some(ours), Some(theirs)) => ours == theirs,
@@ -500,12 +515,12 @@ impl Download {
         }
     }
 
-    /// Returns the peers with the whole object: the one that sends it already, then others, best first.
+    /// Returns the peers that have the complete object, starting with `first` and then best first.
     pub(super) fn holders(&self, first: NodeId) -> Vec<protocol::Source> {
         let mut holders = self.fetcher.site.plan(&self.key()).sources;
         let known = holders.iter().find(|holder| holder.peer == first).copied();
         let first = known.unwrap_or(protocol::Source { peer: first, hedge_after: FIRST_BYTE / 2 });
-        // A copy is in nobody's hurry.
+        // Replication is not urgent, so it uses only one peer.
         holders.retain(|holder| holder.peer != first.peer && !self.terms.is_copy);
         let mut ties = self.ties.lock();
         ties.peers.remove(&first.peer);
@@ -515,7 +530,7 @@ impl Download {
         holders
     }
 
-    /// A peer is about to be asked for a part; what its answer has to be about.
+    /// Records that a range is about to be requested from `peer`, and returns what its response must match.
     pub(super) fn use_peer(&self, peer: NodeId) -> Known {
         let mut ties = self.ties.lock();
         ties.last = Some(peer);

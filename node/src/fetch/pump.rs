@@ -1,8 +1,8 @@
 //! Drives a download: moves bytes from a source into the growing file, and tries the next source when one fails.
 //!
-//! The main transfer runs on a thread of the blocking pool, where it receives, writes and hashes, so a slow disk never blocks a thread that
-//! serves clients. Slow hashes have a thread of their own ([`Hasher`]). Only the first piece is handled on the thread that received the head of
-//! the answer.
+//! The main transfer receives, writes and hashes on a thread of the blocking pool, so a slow disk never blocks a thread
+//! that serves clients. Slow digests have their own thread ([`Hasher`]). Only the first chunk is handled on the thread
+//! that received the response headers.
 
 use std::ops::{ControlFlow, Range};
 use std::panic::AssertUnwindSafe;
@@ -23,29 +23,30 @@ use crate::rules::resume::Part;
 use crate::store::Entry;
 use crate::telemetry::Hierarchy;
 
-/// How long whoever has asked has to pass on what has come with the head, before another thread goes on: that one may well be given the
-/// same processor, and to make an object takes it longer than all the client has waited for.
+/// Time for the requesting task to send the first chunk before the download continues on another thread. That thread
+/// may be scheduled on the same CPU, and committing an object takes longer than the client has waited so far.
 const HEAD_START: Duration = Duration::from_millis(1);
 
-/// A source that answers but brings nothing new this many times in a row is given up.
+/// Give up after this many consecutive responses without new bytes, provided that every source has been tried.
 const FRUITLESS_MAX: u32 = 3;
 
-/// Peers that break off one after the other, without a byte in between.
+/// Maximum number of consecutive peer failures without a new byte.
 const PEER_FAULTS_MAX: u32 = 16;
 
-/// How long a download goes on trying to reach a source at all.
+/// Maximum total backoff time while no source delivers new bytes.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(30);
 
 impl Fetcher {
-    /// Begins a download, and handles the bytes that came with the head of the answer on this thread, so that the client gets them at once. The
-    /// rest continues on another thread. When the store cannot take it, the answer comes back with the reason, to be passed on as it is.
+    /// Starts a download. Bytes that arrived with the response headers are handled on this thread, so that the client
+    /// gets them immediately. If the cache cannot accept the content, returns the error with the response, which can
+    /// then be passed through.
     pub fn start(&self, new_download: NewDownload) -> Result<Arc<Download>, NotBegun> {
-        // The first piece of what is new stays in memory, and nothing has to go for it.
+        // Starting does not block if the first chunk of a new download stays in memory and nothing has to be evicted.
         let is_new = new_download.taken_up.is_none() && matches!(new_download.source, Source::Upstream(_));
         let waits_for_no_disk = is_new && new_download.plan.total.is_some_and(|total| self.store.is_ready_for(total));
         let begin = || {
             let url = new_download.plan.url.clone();
-            // The store logs a fault of the disk once.
+            // Log only at info level, because the store reports a disk failure itself.
             let begun = Download::begin(self, new_download);
             let (download, source) = begun.inspect_err(|(fault, _)| tracing::info!(%url, %fault, "not stored"))?;
             let mut running = run(download.clone(), source).boxed();
@@ -58,13 +59,13 @@ impl Fetcher {
             let outcome = match outcome {
                 Some(outcome) => outcome,
                 None => {
-                    // There is nothing to pass on where the head has come alone.
+                    // If only the headers have arrived, there is nothing to send to the client first.
                     if download.growing.present_bytes() > 0 {
                         tokio::time::sleep(HEAD_START).await;
                     }
                     let side = tasks::spawn("side requests", side_requests(download.clone()));
                     let outcome = match download.is_complete() {
-                        // It waits for the disk alone.
+                        // Only the disk write remains, so use the bounded thread pool.
                         true => download.fetcher.0.landings.run("landing", running).await,
                         false => tasks::on_own_thread("download", running).await.ok(),
                     };
@@ -85,7 +86,7 @@ impl Fetcher {
     }
 }
 
-/// Until it has landed, or the node stops. A panic is a fault of this download alone.
+/// Runs the download until it is committed or the node shuts down. A panic fails only this download.
 async fn run(download: Arc<Download>, source: Source) -> Result<Arc<Entry>, Fault> {
     let downloads = &download.fetcher.downloads;
     let outcome = AssertUnwindSafe(downloads.unless_stopping(&download, fetch(&download, source)));
@@ -112,7 +113,7 @@ async fn fetch(download: &Arc<Download>, source: Source) -> Result<Arc<Entry>, F
             tracing::warn!(url = %download.plan().url, source = %url, %fault, "a server sends wrong bytes; others are asked first");
             download.fetcher.upstreams.distrust(url, &fault);
         }
-        // A reader that has begun would get two versions mixed.
+        // Restart at the next source only if no reader has received bytes, because versions must not be mixed.
         attempts.source += 1;
         if attempts.source >= download.terms.sources.len() || !download.begin_anew() {
             return Err(fault);
@@ -122,7 +123,7 @@ async fn fetch(download: &Arc<Download>, source: Source) -> Result<Arc<Entry>, F
     }
 }
 
-/// Until all bytes are there, from one source after the other; returns how many there are.
+/// Receives all missing bytes, changing sources as needed, and returns the total length.
 async fn receive(
     download: &Download,
     hasher: &mut Hasher,
@@ -132,7 +133,7 @@ async fn receive(
     loop {
         let had = download.growing.present_bytes();
         let ended = match transfer.source {
-            // A known object: parts of it may come from others.
+            // The object's hashes are known, so ranges can come from several peers.
             Source::Peer(peer) if peer.list().is_some() => {
                 MultiSource::new(download, *peer).run(hasher).await.map(|()| None)
             }
@@ -157,7 +158,7 @@ async fn receive(
     }
 }
 
-/// The next transfer, or the number of all bytes when they are there.
+/// Opens a transfer for the next gap, or returns the total length if no bytes are missing.
 async fn next_transfer(download: &Download, attempts: &mut Attempts) -> Result<ControlFlow<u64, Transfer>, Fault> {
     loop {
         let total = download.growing.total();
@@ -170,7 +171,8 @@ async fn next_transfer(download: &Download, attempts: &mut Attempts) -> Result<C
         {
             return Ok(ControlFlow::Break(total));
         }
-        // Side requests may be fetching all that is missing, or the bytes to compare the first ones of the gap with.
+        // Wait if side requests are fetching all missing bytes, or the bytes before the gap that the response will be
+        // compared with.
         let compared = |gap: &Range<u64>| question(download, gap, attempts.source).from..gap.start;
         let Some(gap) = gap.filter(|gap| download.growing.missing(compared(gap)).is_none()) else {
             download.wait_for_news().await;
@@ -183,7 +185,7 @@ async fn next_transfer(download: &Download, attempts: &mut Attempts) -> Result<C
     }
 }
 
-/// All bytes are there: hashes are compared, the file becomes an object, the index learns of it.
+/// Verifies a complete download and commits it to the cache.
 async fn land(download: &Arc<Download>, hasher: Hasher, total: u64) -> Result<Arc<Entry>, Fault> {
     hasher.finish().await?;
     let object = download.growing.seal(total).map_err(|mut fault| {
@@ -198,7 +200,7 @@ async fn land(download: &Arc<Download>, hasher: Hasher, total: u64) -> Result<Ar
     download.growing.publish()
 }
 
-/// When to try which source again.
+/// The retry state of a download, which determines the next source and the backoff.
 #[derive(Debug, Default)]
 struct Attempts {
     source: usize,
@@ -209,7 +211,8 @@ struct Attempts {
 }
 
 impl Attempts {
-    /// Chooses the source and waits; the fault when it is time to give up.
+    /// Chooses the next source after a failure and waits for the backoff. Returns `fault` if the download should give
+    /// up.
     async fn after(&mut self, download: &Download, fault: Fault) -> Result<(), Fault> {
         tracing::info!(url = %download.plan().url, %fault, "a source failed");
         let delay = self.delay(&fault, download.terms.sources.len()).ok_or(fault)?;
@@ -219,7 +222,7 @@ impl Attempts {
     }
 
     fn delay(&mut self, fault: &Fault, sources: usize) -> Option<Duration> {
-        // Each peer is tried once: what one does says nothing of the others, and nothing of upstream.
+        // A peer's failure says nothing about other peers or upstream, so continue without a delay.
         if fault.whose == Whose::Peer {
             self.peers += 1;
             return (self.peers <= PEER_FAULTS_MAX).then_some(Duration::ZERO);

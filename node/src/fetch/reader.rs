@@ -1,4 +1,4 @@
-//! A reader of a download: follows the growing file at its own speed.
+//! Reads a download at the client's own speed while the file is still being written.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -70,12 +70,12 @@ impl Reader {
         }
     }
 
-    /// The mapping that bytes of this reader may be slices of.
+    /// Returns the memory mapping that the bytes from this reader may point into.
     pub fn mapping(&self) -> Option<&Arc<Mapping>> {
         self.download.growing.mapping()
     }
 
-    /// Returns the bytes that are there of the range, from its start on, without waiting; `None` when there are none.
+    /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn ready(&self, range: Range<u64>) -> Option<Bytes> {
         if self.relay.is_some() {
             return None;
@@ -87,7 +87,7 @@ impl Reader {
         self.download.growing.at_hand(range.start..end)
     }
 
-    /// The next bytes of the range, at most `range.end - range.start`; `None` at the end of the content.
+    /// Waits for the next bytes of `range`. Returns `None` at the end of the content.
     pub async fn next(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         self.next_bytes(range, false).await
     }
@@ -119,7 +119,7 @@ impl Reader {
         self.relay.insert(Box::new(relay)).next(range).await
     }
 
-    /// As `next`, but of what the download itself brings only. The bytes can be touched, where others may be for `sendfile` alone.
+    /// Like `next_in_memory`, but never falls back to a relay if the download fails or stalls.
     pub async fn arrived(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         arrived(&self.download, range, true).await
     }
@@ -132,7 +132,7 @@ impl Drop for Reader {
     }
 }
 
-/// The source was fine, only the store could not go on.
+/// Returns whether the error means that the cache could not accept the content, rather than that the source failed.
 pub(crate) fn could_not_be_kept(fault: &Fault) -> bool {
     fault.whose == Whose::Disk || matches!(fault.cause, Cause::TooLarge { .. })
 }

@@ -25,25 +25,26 @@ use crate::rules::version::tells_versions_apart;
 use crate::store::{Entry, ObjectId};
 use crate::upstream::Answer;
 
-/// A wanted content, with all that is known before.
+/// A request to fetch content, with everything that is known about it in advance.
 #[derive(Clone)]
 pub(crate) struct Fetch {
-    /// The content's where that is known, else the URL's.
+    /// The key of the digest if that is known, or else the key of the URL.
     pub(crate) key: KeyHash,
     pub(crate) url: Url,
     pub(crate) sources: Vec<Url>,
     pub(crate) wanted: Wanted,
     pub(crate) cached: Option<Arc<Entry>>,
-    /// A client insists (`no-cache`): caches on the way are told so.
+    /// Whether the client requires revalidation. If so, `no-cache` is sent to upstream caches too.
     pub(crate) insist: bool,
-    /// A date may confirm what is stored. A client that asks for all of it, without a condition, would get it anew.
+    /// Whether `Last-Modified` alone may revalidate the cached version. It may not for an unconditional request, which
+    /// would get a fresh copy without the node.
     pub(crate) trusts_dates: bool,
-    /// Nobody waits for it.
+    /// Set if this is a prefetch.
     pub(crate) ahead: Option<Ahead>,
-    /// It is a client that wants it, not the node.
+    /// Whether a client requested the content, rather than the node itself.
     pub(crate) is_for_client: bool,
-    /// The client's fields that go along: which sites its request has passed through, since one of them may be behind upstream, too, and which package
-    /// manager asks. By RFC 9111 all that may matter to the answer.
+    /// The client's headers to forward. For repository content, they identify the package manager and the sites already
+    /// passed, to detect loops. Under RFC 9111, they include all headers that may affect the response.
     pub(crate) fields: HeaderMap,
     pub(crate) caching: Caching,
 }
@@ -62,16 +63,16 @@ pub(crate) enum Caching {
     Rfc9111(OtherContent),
 }
 
-/// How something is fetched that nobody waits for yet.
+/// The options for a prefetch.
 #[derive(Clone)]
 pub(crate) struct Ahead {
-    /// An answer that the site has got within this time will do.
+    /// A revalidation by any node within this time is recent enough.
     pub(super) age: Duration,
     pub(super) pace: Arc<Pace>,
 }
 
 impl Fetch {
-    /// For somebody who has nothing and insists on nothing.
+    /// Creates a fetch without a cached version or a forced revalidation.
     pub(crate) fn new(Named { key: url, sources }: Named, wanted: Wanted) -> Self {
         Self {
             key: wanted.key(&url),
@@ -88,33 +89,33 @@ impl Fetch {
         }
     }
 
-    /// One that nobody waits for; an answer that the site has got within `age` will do.
+    /// Creates a prefetch, which accepts a revalidation that any node has made within `age`.
     pub(crate) fn ahead(named: Named, wanted: Wanted, age: Duration, pace: &Arc<Pace>) -> Self {
         Self { ahead: Some(Ahead { age, pace: pace.clone() }), ..Self::new(named, wanted) }
     }
 
-    /// Returns the stored version, if it may still be wanted: about any other one upstream need not be asked.
+    /// Returns the cached version if it is worth revalidating, which it is not if it differs from the expected digest.
     pub(super) fn candidate(&self) -> Option<&Arc<Entry>> {
         self.cached.as_ref().filter(|entry| is_right(entry, &self.wanted))
     }
 
-    /// Can upstream's word confirm what is stored?
+    /// Returns whether the validators of `entry` are reliable enough for a conditional request.
     pub(super) fn can_be_confirmed(&self, entry: &Entry) -> bool {
         self.trusts_dates || !self.wanted.may_change() || tells_versions_apart(&entry.head.fields)
     }
 
-    /// Had the two better not share an answer? One to credentials is for one client, and who insists on a new one wants none that was asked for
-    /// before.
+    /// Returns whether this fetch must not share the response to `other`. A response to credentials is private, and a
+    /// forced revalidation cannot use an ordinary request that was sent earlier.
     pub(super) fn differs_from(&self, other: &Self) -> bool {
         self.is_personal() || other.is_personal() || self.insist && !other.insist
     }
 
-    /// Is it made with credentials, for one client?
+    /// Returns whether the request carries credentials or cookies.
     pub(super) fn is_personal(&self) -> bool {
         self.fields.contains_key(AUTHORIZATION) || self.fields.contains_key(COOKIE)
     }
 
-    /// Returns the names under which it may be found: its key, and its URL's where that is another.
+    /// Returns the keys under which the content may be cached: `key`, and the key of the URL if that differs.
     pub(super) fn names(&self) -> impl Iterator<Item = KeyHash> + use<> {
         let by_url = self.url.key_hash();
         [Some(self.key), (by_url != self.key).then_some(by_url)].into_iter().flatten()
@@ -128,19 +129,20 @@ pub(crate) enum Fetched {
     Download(Arc<Download>),
     /// The stored version is current.
     Confirmed,
-    /// A download has brought it since the caller looked.
+    /// The cache has changed since the caller's lookup, so the caller should look again.
     Completed,
-    /// Upstream has an older version than what is stored, a lagging mirror; or a newer one that is not whole yet.
+    /// Keep serving the cached version, because upstream's version is older or its generation is not complete yet.
     Older,
     /// The stored version has been replaced by this newer one.
     Replaced(Arc<Entry>),
-    /// Upstream cannot be reached; what is stored has to do.
+    /// Upstream is unavailable, so the cached version should be served stale.
     Stale(Fault),
-    /// An answer to be passed on, with its whole (short) body.
+    /// A response to forward, with its small body in memory.
     Small(Arc<SmallAnswer>),
-    /// An answer that must not be stored or shared, with its status: the first who takes it passes it on, others ask for themselves.
+    /// A response that must not be cached or shared, and its status. The first request takes it, and the others must
+    /// send their own requests.
     Unshared(ForOne<Answer>, StatusCode),
-    /// Another version of a root than clients have here, as it begins to come. Who asked decides what becomes of it.
+    /// A new version of top-level metadata has started to arrive. The caller decides when to serve it.
     NextRoot(ForOne<NextRoot>),
     Failed(Fault),
 }
@@ -162,14 +164,14 @@ impl Fetched {
     }
 }
 
-/// For whoever takes it first.
+/// A shared value that only the first taker gets.
 pub(crate) type ForOne<T> = Arc<Mutex<Option<Box<T>>>>;
 
 pub(super) fn for_one<T>(content: impl Into<Box<T>>) -> ForOne<T> {
     Arc::new(Mutex::new(Some(content.into())))
 }
 
-/// A short answer, in memory.
+/// A small response that is held in memory.
 pub(crate) struct SmallAnswer {
     pub(crate) status: StatusCode,
     pub(crate) fields: HeaderMap,
@@ -177,15 +179,15 @@ pub(crate) struct SmallAnswer {
     pub(crate) via: String,
 }
 
-/// A root that may be the next one.
+/// Top-level metadata that may start the next generation.
 pub(crate) struct NextRoot {
     pub(crate) download: NewDownload,
     pub(crate) from: Holder,
-    /// The site waits to hear what has become of it.
+    /// The leases to release once the outcome of the switch is known.
     pub(crate) permission: Permission,
 }
 
-/// A root, shared by all its readers: they ask for the files that it names, and its signature.
+/// The source of new top-level metadata, which is also used for its signature and the files that it lists.
 #[derive(Clone)]
 pub(crate) enum Holder {
     Mirror(Url),

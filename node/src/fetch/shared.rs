@@ -1,4 +1,5 @@
-//! Upstream's answers for a shared cache (RFC 9111): they confirm what is stored, are stored themselves, or go to the one client alone that has asked.
+//! Applies the RFC 9111 rules for a shared cache to upstream responses. A response revalidates the cached one, is
+//! cached itself, or goes only to the client that requested it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,7 @@ use crate::os::{entropy, tasks};
 use crate::rules::{self, Admitted, Exchange, Head, Variants};
 use crate::store::{Entry, Plan};
 
-/// URLs remembered as having answers that cannot be shared.
+/// Maximum number of URLs that are remembered as having unshareable responses.
 pub(super) const UNSHARED_MAX: usize = 8192;
 
 /// How long a request waits for another request's response while it is unknown whether that response can be shared.
@@ -79,7 +80,7 @@ impl Fetcher {
         }
     }
 
-    /// Takes out of the store what is under a URL, in all its variants, and keeps out what is just coming.
+    /// Invalidates all cached variants of a URL, and prevents pending responses for it from being cached.
     pub(crate) async fn forget_shared(&self, url: &Url) {
         let key = url.key_hash();
         let _shelf = self.0.shelf.lock().await;
@@ -89,14 +90,14 @@ impl Fetcher {
             }
         }
         self.downloads.disown(&key);
-        // Without the list no variant is found.
+        // Removing the variant list makes all variants unreachable.
         let _ = self.store.remove(key).await;
     }
 
-    /// Judges an answer by RFC 9111.
+    /// Evaluates an upstream response according to RFC 9111.
     async fn judge_for_all(&self, fetch: &Fetch, other: &OtherContent, mut received: Received) -> Fetched {
         let Received { answer, exchange, .. } = &mut received;
-        // Without a date `Expires` says nothing.
+        // `Expires` is relative to `Date`, so add that header if it is missing.
         rules::date(&mut answer.fields, exchange.answered_at);
         let fetched = match fetch.cached.as_ref().filter(|_| answer.status == StatusCode::NOT_MODIFIED) {
             Some(entry) => self.confirm(fetch, other, entry, &answer.fields, *exchange).await,
@@ -110,8 +111,8 @@ impl Fetcher {
         fetched
     }
 
-    /// Confirms the stored answer; its head is brought up to date, if that may be stored. If it may not be for all any more, it goes. An answer to
-    /// credentials says nothing about others: it takes nothing out of the store.
+    /// Applies a 304 response to the cached entry, and removes the entry if its new headers make it uncacheable. A
+    /// response to a request with credentials never removes the entry, because it says nothing about other clients.
     async fn confirm(
         &self,
         fetch: &Fetch,
@@ -148,17 +149,17 @@ impl Fetcher {
         Fetched::Confirmed
     }
 
-    /// A whole answer: a download begins, unless it must not be shared.
+    /// Starts a download from a full or resumed response, unless the response must not be shared.
     async fn receive_for_all(&self, fetch: &Fetch, other: &OtherContent, received: Received) -> Fetched {
         let Received { answer, partial: mut taken_up, exchange } = received;
         let is_rest = taken_up.is_some();
         let status = if is_rest { StatusCode::OK } else { answer.status };
         let unshared = |answer| match is_rest {
-            // Nobody has asked for a part.
+            // The client did not request a range, so it cannot be given this partial response.
             true => Fetched::Completed,
             false => Fetched::unshared(answer),
         };
-        // The stored answer may still help when upstream is in trouble.
+        // Keep the cached response after a server error, because it may be served stale.
         if fetch.cached.is_some() && status.is_server_error() {
             return unshared(answer);
         }
@@ -200,7 +201,7 @@ impl Fetcher {
         self.begin(NewDownload { taken_up, ..NewDownload::new(plan, source, fetch.sources.clone(), fields) })
     }
 
-    /// The key for an answer: its URL's, or that of a variant of it.
+    /// Returns the cache key for a response. If the response varies, registers the variant and returns its key.
     async fn place(&self, fetch: &Fetch, fields: &HeaderMap) -> Result<KeyHash, Fault> {
         let url_key = fetch.url.key_hash();
         let names = rules::names(fields).unwrap_or_default();
@@ -217,9 +218,9 @@ impl Fetcher {
         match list.filter(|_| had_list) {
             Some(list) => self.store.confirm(&list, Some(head)),
             None => {
-                // An answer without variants that is just coming has the place of the list.
+                // A running download of a response without variants would overwrite the variant list.
                 self.downloads.disown(&url_key);
-                // It is stored as an empty content: all that it says stands in its head.
+                // The variant list is stored in the headers of an empty object.
                 let plan = Plan::new(fetch.url.clone(), url_key, Class::Other, head, Some(0));
                 store_file(&self.store, plan, std::io::empty()).await?;
             }

@@ -1,5 +1,5 @@
-//! Stored objects. They are looked up under the URL, else by the content, which another mirror may have brought. When one has just been stored it
-//! gets its names, and metadata is read.
+//! Looks up cached objects by URL, or else by digest, because the same content may have come from another mirror. Also
+//! links newly cached objects to their keys and parses new metadata.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ use crate::rules::{Head, Reuse};
 use crate::store::{Entry, Store};
 
 impl Handles {
-    /// Finds the stored object of a URL, if it is the promised one. An object that was stored before its digest was known is compared with it once.
+    /// Finds the cached object for a URL, provided that it matches the expected digest. An object that was cached
+    /// before its digest was known is hashed once.
     pub(crate) async fn find(&self, url: &Url, wanted: &Wanted) -> Option<Arc<Entry>> {
         let store = &self.store;
         let by_url = store.lookup(url.key_hash()).await.unwrap_or_default();
@@ -37,14 +38,15 @@ impl Handles {
         }
     }
 
-    /// A package that has come from another mirror before it was known that this has the same.
+    /// Finds a package that was cached from another mirror before the two mirrors were known to serve the same
+    /// repository.
     async fn find_at_mirrors(&self, url: &Url, wanted: &Wanted) -> Option<Arc<Entry>> {
         let (store, algorithm) = (&self.store, wanted.digest()?.algorithm());
         for other in self.options.generations.mirrors(url) {
-            // A download that has all its bytes is in the store in a moment.
+            // Wait for a complete download that is about to be committed.
             let _ = self.downloads.join_in_progress(&other.key_hash()).await;
             let Some(entry) = store.lookup(other.key_hash()).await.unwrap_or_default() else { continue };
-            // To compare it all of it has to be read.
+            // Compare the sizes first, because computing the digest reads the whole file.
             if wanted.size().is_some_and(|size| size != entry.size) {
                 continue;
             }
@@ -56,10 +58,10 @@ impl Handles {
         None
     }
 
-    /// As [`Self::find`]; what is found by its content is from now on found under this URL, too.
+    /// Like [`Self::find`], but also links an object that was found by its digest to this URL.
     pub(crate) async fn find_and_link(&self, url: &Url, wanted: &Wanted) -> Option<Arc<Entry>> {
         let entry = self.find(url, wanted).await?;
-        // Another client may still want what an earlier generation has under this name.
+        // Do not link the URL to content from an earlier generation, which only some clients still expect.
         let is_current =
             || self.options.generations.current(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref());
         let is_found_by_content = entry.key != url.key_hash() && wanted.digest().is_some();
@@ -80,12 +82,13 @@ impl Handles {
 }
 
 impl Fetcher {
-    /// Returns the work after the end of a download.
+    /// Returns the callback to run when the download for `fetch` ends.
     ///
-    /// A list that no client has asked for is found by its content alone until one does: that tells which lists the next generation has to have.
+    /// A prefetched package index is cached only under its digest until a client requests it. This shows which indexes
+    /// are in use and must be prefetched for the next generation.
     pub(super) fn on_complete(&self, fetch: &Fetch) -> OnComplete {
         let (fetcher, key, before) = (self.clone(), fetch.key, fetch.cached.clone());
-        // A digest in the name itself cannot be contradicted.
+        // Only a checksum from metadata can be outdated. One that is part of the URL cannot.
         let is_promised = classify(&fetch.url).digest.is_none();
         let has_both_names = fetch.is_for_client || fetch.wanted.class == Class::Package;
         Box::new(move |completed| {
@@ -119,14 +122,14 @@ impl Fetcher {
         })
     }
 
-    /// Reads what is stored under a URL, if it is metadata that has not been read.
+    /// Parses a cached object if it is metadata that has not been parsed yet.
     pub(crate) async fn learn(&self, url: &Url, entry: &Arc<Entry>) {
         if let Some(reading) = self.options.generations.arrived(url, entry.object.0, entry.digest.as_ref()) {
             self.read_metadata(entry, reading).await;
         }
     }
 
-    /// Reads metadata that has landed. What a root names may be here already, and is read, too.
+    /// Parses cached metadata, and then any package indexes that it lists and that are already cached.
     pub(crate) fn read_metadata<'a>(&'a self, entry: &'a Arc<Entry>, reading: Reading) -> BoxFuture<'a, ()> {
         async move {
             let Ok(blob) = self.store.open_blob(entry).await else { return };
@@ -138,7 +141,7 @@ impl Fetcher {
                     for list in listed {
                         let wanted = classify(&list.url).wanted().promised(&list.promise);
                         let Some(entry) = self.find(&list.url, &wanted).await else { continue };
-                        // It may have come from another mirror.
+                        // The index may have come from another mirror.
                         self.options.generations.learn_place(&entry.url, entry.digest.as_ref());
                         self.learn(&list.url, &entry).await;
                     }
@@ -155,15 +158,15 @@ impl Fetcher {
     }
 }
 
-/// A download has brought what was stored already, with this head: another server has another tag for it. From now on both are asked about,
-/// or each of them would send all of it to each client in turn.
+/// Merges the entity tags from `other` into an entry whose content was downloaded again. Servers can use different tags
+/// for the same content, and would keep resending it unless conditional requests carry all of them.
 pub(crate) fn confirm_again(store: &Store, entry: &Arc<Entry>, other: &Head) {
     let mut head = entry.head.clone();
     add_tags(&mut head.fields, &other.fields);
     store.confirm(entry, Some(head));
 }
 
-/// Is it what the name, or the repository's metadata, says that it has to be?
+/// Returns whether the entry has the expected digest, or no digest is expected.
 pub(crate) fn is_right(entry: &Entry, wanted: &Wanted) -> bool {
     wanted.digest().is_none() || entry.digest.as_ref() == wanted.digest()
 }

@@ -17,10 +17,10 @@ use crate::os::tasks;
 use crate::store::{self, Copies, Entry, Head, Plan, Watcher};
 use crate::upstream::{Answer, Own, Patience, Request};
 
-/// No test waits for it: what takes so long has failed.
+/// A timeout that no passing test reaches.
 const LONG: Duration = Duration::from_secs(600);
 
-/// A node without a site, with its store in this folder. It may ask servers on this machine.
+/// Creates the services of a standalone node that caches in `dir` and may connect to loopback servers.
 pub(crate) fn handles_in(dir: &TempDir, clock: &Clock) -> Handles {
     let (dir, size) = (dir.path().to_owned(), CacheSize::Bytes(64 << 20));
     let store = store::Options { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
@@ -38,7 +38,7 @@ fn fetcher_in(dir: &TempDir) -> Fetcher {
     Fetcher::new(handles_in(dir, &Clock::manual(Timestamp(1_000_000_000_000))))
 }
 
-/// The answer of a server that writes its head and all of its body at once.
+/// Returns the response of a server that sends its headers and whole body in one write.
 async fn answer(upstreams: &Upstreams, content: &[u8]) -> Answer {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
@@ -62,7 +62,7 @@ fn what_comes_with_the_head_is_there_when_the_download_begins() {
         let dir = tempfile::tempdir().unwrap();
         let (fetcher, content) = (fetcher_in(&dir), vec![7; 300_000]);
         let answer = answer(&fetcher.upstreams, &content).await;
-        // The only thread for what blocks is taken: a download's own does not come.
+        // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, held) = mpsc::channel::<()>();
         let holding = tasks::blocking("hold", move || held.recv());
         let (url, total) = (answer.url.clone(), answer.body.length());
@@ -86,7 +86,7 @@ fn what_comes_with_the_head_is_there_when_the_download_begins() {
     runtime.block_on(async { tasks::spawn("test", download).await }).unwrap();
 }
 
-/// The head of a request, and the first byte of the range that it asks for.
+/// Reads the request headers and returns the start of the requested range, if any.
 async fn asked(stream: &mut TcpStream) -> Option<u64> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -130,7 +130,7 @@ async fn what_a_side_request_brings_too_late_changes_nothing() {
     };
     let new_download = NewDownload::new(plan, Source::Upstream(Box::new(answer)), vec![url], HeaderMap::new());
     let Ok(download) = fetcher.start(new_download) else { panic!("not begun") };
-    // Somebody reads far ahead, and the server takes its time with that.
+    // A reader far ahead triggers a side request, to which the server responds late.
     let mut ahead = download.reader();
     let far = ASIDE as u64..TOTAL as u64;
     let reading = tasks::spawn("read", async move { ahead.next(far).await.unwrap().unwrap() });
@@ -143,7 +143,7 @@ async fn what_a_side_request_brings_too_late_changes_nothing() {
     let range = format!("Content-Range: bytes {ASIDE}-{}/{TOTAL}\r\nContent-Length: {}", TOTAL - 1, TOTAL - ASIDE);
     let head = format!("HTTP/1.1 206 Partial Content\r\nETag: \"1\"\r\n{range}\r\n\r\n");
     aside.write_all(head.as_bytes()).await.unwrap();
-    // The node may hang up as soon as it sees that all of it is there.
+    // The node may close the connection as soon as it sees that it already has these bytes.
     let _ = aside.write_all(&vec![2; NEARLY - ASIDE]).await;
     drop(aside);
     until(&download, || download.side.lock().under_way.is_empty()).await;
@@ -159,7 +159,7 @@ async fn until(download: &Download, is_so: impl Fn() -> bool) {
     }
 }
 
-/// A disk that finishes no write until the test lets go.
+/// Simulates a disk that blocks every commit until the test releases it.
 struct BusyDisk(Mutex<mpsc::Receiver<()>>);
 
 impl Watcher for BusyDisk {
@@ -178,7 +178,7 @@ impl Watcher for BusyDisk {
     }
 }
 
-/// Each thread takes a MiB or two, and a fast client would have as many wait for the disk as there are files.
+/// Each thread uses 1 to 2 MiB. Without a limit, a fast client could leave one thread per file waiting for the disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn small_files_that_wait_for_the_disk_take_few_threads_and_slow_their_clients() {
     const FILES: usize = 3 * CROWD;

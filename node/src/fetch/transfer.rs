@@ -1,4 +1,4 @@
-//! One body that is being received: written to the growing file, and shown to readers.
+//! Receives one response body, writes it to the download's file and notifies the readers.
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -16,29 +16,30 @@ use crate::fault::{Cause, Fault};
 use crate::rules::resume::{self, Part};
 use crate::store::Growing;
 
-/// A server that says nothing for so long is not the only one that is asked for the rest.
+/// If a server is silent for this long, the remainder is also requested on a second connection.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Readers are told of what comes without a pause when there is so much of it: each time takes two changes of threads. It is as much as a
-/// client is sent at once.
+/// During a continuous transfer, readers are notified after this many bytes, because each notification costs two
+/// context switches. It equals the amount that is sent to a client at once.
 const TELL_EVERY: u64 = 2 * 1024 * 1024;
 
-/// Or when the last time is so long ago: on a busy machine something is always there that has come meanwhile, also from a slow source, and
-/// peers who hear nothing for long go elsewhere.
+/// Readers are also notified of new bytes after this time. On a busy machine even a slow source may never appear idle,
+/// and peers switch to another source if they receive nothing.
 const TELL_PAUSE: Duration = Duration::from_millis(50);
 
-/// A body being received.
+/// A response body that is being received.
 pub(super) struct Transfer {
     pub(super) source: Source,
-    /// The part of the content that the body is.
+    /// The range of the content that the body covers.
     pub(super) part: Part,
-    /// Until here the body repeats what is there already; a difference means another version.
+    /// Up to this offset, the body overlaps bytes that are already present. A difference means that the version has
+    /// changed.
     pub(super) compare_until: u64,
 }
 
 impl Transfer {
-    /// Receives and writes what is missing. Returns the total when the end of a body of unknown length is reached, nothing
-    /// when the gap is filled or bytes of another transfer are met.
+    /// Receives and writes missing bytes. Returns the total length at the end of content whose length was unknown.
+    /// Otherwise returns `None` when the body ends or reaches bytes from another transfer.
     pub(super) async fn run(mut self, download: &Download, hasher: &Hasher) -> Result<Option<u64>, Fault> {
         download.set_source(self.source.via());
         let at = self.part.at;
@@ -66,7 +67,7 @@ impl Transfer {
             buffer.push(chunk.split_to(fits));
             received.write_what_is_due()?;
             if !std::mem::replace(&mut has_begun, true) {
-                // Somebody waits for this piece, perhaps on this very thread (`launch`).
+                // Yield to the reader that waits for the first chunk, because it may run on this thread.
                 received.tell();
                 tokio::task::yield_now().await;
             }
@@ -93,8 +94,8 @@ impl Transfer {
         }
     }
 
-    /// The next bytes. A server that pauses is not given up: it may do so for everybody, and without ranges all would begin again. After a
-    /// while the rest is asked for beside it, where that can be, and whatever comes first counts.
+    /// Returns the next chunk. If a server stalls, a side request races it for the remainder. The stalled connection
+    /// stays open, because the server may stall for everyone and may not support ranges.
     async fn next(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
         let is_peer = matches!(self.source, Source::Peer(_));
         let mut chunk = pin!(self.source.chunk(Some(&download.fetcher.telemetry)));
@@ -111,7 +112,8 @@ impl Transfer {
         }
     }
 
-    /// Takes off the front of `chunk`, which begins at `at`, what is there already, if it is the same; returns how much.
+    /// Removes the bytes that are already present from the front of `chunk`, which starts at offset `at`, and returns
+    /// their number. Fails if they differ from the file.
     fn compare(&self, growing: &Growing, at: u64, chunk: &mut Bytes, host: &str) -> Result<u64, Fault> {
         let known = usize::try_from(self.compare_until.saturating_sub(at)).unwrap_or(usize::MAX).min(chunk.len());
         let theirs = chunk.split_to(known);
@@ -122,12 +124,12 @@ impl Transfer {
     }
 }
 
-/// Received bytes that are not yet written. Nothing is held back while it waits for anything.
+/// Buffers received bytes. The buffer is flushed before every wait, so that readers are not delayed.
 struct Arriving<'a> {
     download: &'a Download,
     hasher: &'a Hasher,
     buffer: WriteBuffer,
-    /// Until where readers have been told that it is there, and when.
+    /// The offset up to which readers were last notified.
     shown: u64,
     shown_at: Instant,
 }
@@ -163,11 +165,11 @@ impl Arriving<'_> {
             return Ok(());
         }
         let written = self.download.growing.write_parts_at(start, &parts)?;
-        // Bytes that a faster side request has written are read back.
+        // If a faster side request wrote these bytes first, the hasher must read them from the file.
         self.hasher.written(start, if written { &parts } else { &[] })
     }
 
-    /// Does something; what has been received is written before anything is waited for.
+    /// Awaits `work`, first flushing the buffer if `work` is not ready immediately.
     async fn written_while_waiting<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Fault> {
         let mut work = pin!(work);
         if let Poll::Ready(done) = poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await {
@@ -178,12 +180,12 @@ impl Arriving<'_> {
     }
 }
 
-/// Is it time to tell readers of so many bytes, when they heard something so long ago?
+/// Returns whether to notify readers, given the new bytes and the time since the last notification.
 fn is_news(bytes: u64, pause: Duration) -> bool {
     bytes >= TELL_EVERY || bytes > 0 && pause >= TELL_PAUSE
 }
 
-/// Asks a source for a gap.
+/// Requests `gap` from a peer, or else from the upstream URL with index `source`.
 pub(super) async fn ask_again(download: &Download, gap: Range<u64>, source: usize) -> Result<Transfer, Fault> {
     if let Some(peer) = download.ask_peers(&gap).await {
         tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "a download goes on");
@@ -204,7 +206,7 @@ pub(super) async fn ask_again(download: &Download, gap: Range<u64>, source: usiz
     Ok(Transfer { source: Source::Upstream(Box::new(answer)), part, compare_until: gap.start })
 }
 
-/// How this source is asked for a gap.
+/// Builds the range request for `gap` to the upstream URL with index `source`.
 pub(super) fn question(download: &Download, gap: &Range<u64>, source: usize) -> resume::RangeRequest {
     let end = download.growing.total().filter(|total| gap.end != *total).map(|_| gap.end);
     resume::question(download.version(), gap.start, end, download.began_with(source))

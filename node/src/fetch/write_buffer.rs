@@ -1,4 +1,4 @@
-//! The buffer of received bytes in a row: decides how much of it to write at once.
+//! Buffers contiguous received bytes and decides how many to write at once.
 
 use std::collections::VecDeque;
 
@@ -6,20 +6,21 @@ use bytes::Bytes;
 
 use crate::store::WRITE_MAX;
 
-/// Bytes that are passed on at once at the beginning of a download.
+/// Up to this many bytes at the start of a download are written immediately.
 const FIRST: u64 = 64 * 1024;
 
-/// Fast downloads are written in whole blocks of this size, at multiples of it.
+/// Fast downloads are written in aligned blocks of this many bytes.
 const BLOCK: u64 = WRITE_MAX as u64;
 
-/// Parts of a block that are written with one call.
+/// Maximum number of chunks in one write call.
 const PARTS_MAX: usize = 64;
 
-/// Bytes of a content from `start` to `end`, in parts as they came. There are never many: what is due is taken at once.
+/// Holds the bytes from `start` to `end` in the chunks in which they arrived. It stays small, because the caller writes
+/// bytes as soon as they are due.
 pub(super) struct WriteBuffer {
-    /// Of what is not written yet.
+    /// Offset of the first byte that has not been written.
     pub(super) start: u64,
-    /// Of what has been received.
+    /// Offset just past the last byte received.
     pub(super) end: u64,
     parts: VecDeque<Bytes>,
 }
@@ -36,7 +37,7 @@ impl WriteBuffer {
         }
     }
 
-    /// The next bytes are there already. For an empty buffer.
+    /// Skips `len` bytes that are already in the file. The buffer must be empty.
     pub(super) fn skip(&mut self, len: u64) {
         debug_assert!(self.parts.is_empty() || len == 0, "what is held comes before");
         if self.parts.is_empty() {
@@ -45,7 +46,7 @@ impl WriteBuffer {
         }
     }
 
-    /// Until where it is to be written now.
+    /// Returns the offset up to which the buffer should be written now, if any.
     pub(super) fn due(&self) -> Option<u64> {
         let block = (self.start / BLOCK + 1) * BLOCK;
         let end = match self.start {
@@ -86,7 +87,7 @@ mod tests {
             start in prop_oneof![Just(0), 0..3 * BLOCK],
             sizes in prop::collection::vec(prop_oneof![0..200_usize, 0..200_usize, 1000..700_000_usize], 1..100),
         ) {
-            // Of a length that fits into no other, so that no two places look alike.
+            // The pattern's length is prime, so misplaced bytes are unlikely to match by accident.
             let pattern: Vec<u8> = (0..65_537_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
             let mut content = Bytes::from(pattern.repeat(1100));
             let mut buffer = WriteBuffer::at(start / 2);
