@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_held_back_for_ever() {
+    fn hold_back_ends_at_limit_and_restarts_after_revalidation() {
         let key = KeyHash::of(b"a");
         for flaw in [Flaw::Older, Flaw::Lacking, Flaw::Unfinished, Flaw::Optional] {
             let held = HeldBack::new();

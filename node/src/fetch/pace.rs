@@ -63,7 +63,7 @@ mod tests {
     use std::cell::Cell;
 
     #[tokio::test(start_paused = true)]
-    async fn the_limit_the_window_and_clients_are_respected() {
+    async fn throttle_waits_for_rate_limit_clients_and_window() {
         let pace = Pace::new(Some(1000));
         let start = Instant::now();
         for _ in 0..10 {

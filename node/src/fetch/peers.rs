@@ -543,7 +543,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_named_by_its_validators() {
+    fn version_id_depends_only_on_validators() {
         let of = |fields: &[(&str, &str)]| {
             let fields = fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             version_name(&fields.collect::<HeaderMap>())

@@ -55,7 +55,7 @@ async fn answer(upstreams: &Upstreams, content: &[u8]) -> Answer {
 }
 
 #[test]
-fn what_comes_with_the_head_is_there_when_the_download_begins() {
+fn bytes_received_with_headers_are_readable_immediately() {
     let runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = { runtime }.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
     let download = async {
@@ -99,7 +99,7 @@ async fn asked(stream: &mut TcpStream) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_side_request_brings_too_late_changes_nothing() {
+async fn late_side_request_does_not_overwrite_received_bytes() {
     const TOTAL: usize = 4_000_000;
     const ASIDE: usize = 2_000_000;
     const NEARLY: usize = TOTAL - 1000;
@@ -180,7 +180,7 @@ impl Watcher for BusyDisk {
 
 /// Each thread uses 1 to 2 MiB. Without a limit, a fast client could leave one thread per file waiting for the disk.
 #[tokio::test(flavor = "multi_thread")]
-async fn small_files_that_wait_for_the_disk_take_few_threads_and_slow_their_clients() {
+async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
     const FILES: usize = 3 * CROWD;
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_in(&dir);

@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_hear_of_much_and_of_anything_after_a_while() {
+    fn readers_are_notified_after_enough_bytes_or_time() {
         assert!(is_news(TELL_EVERY, Duration::ZERO) && !is_news(TELL_EVERY - 1, Duration::ZERO));
         assert!(is_news(1, TELL_PAUSE) && !is_news(0, Duration::from_secs(9)));
     }

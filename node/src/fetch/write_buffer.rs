@@ -83,7 +83,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn what_comes_in_any_parts_is_written_in_order_and_in_blocks(
+        fn chunks_of_any_size_are_written_in_order_and_in_blocks(
             start in prop_oneof![Just(0), 0..3 * BLOCK],
             sizes in prop::collection::vec(prop_oneof![0..200_usize, 0..200_usize, 1000..700_000_usize], 1..100),
         ) {
