@@ -371,11 +371,15 @@ impl Index {
 
     /// Does any key on disk name it? Where that cannot be read one may.
     pub(super) fn names(&self, object: &ObjectId) -> bool {
-        let named = self.read(|read| {
+        !matches!(self.key_count(object), Ok(0))
+    }
+
+    /// Returns the number of keys on disk that refer to `object`. Pending changes are not counted.
+    pub(super) fn key_count(&self, object: &ObjectId) -> Result<u64, Fault> {
+        self.read(|read| {
             let objects = read.open_table(OBJECTS)?;
-            Ok(objects.get(&object.0)?.map(|v| v.value().0))
-        });
-        !matches!(named, Ok(None | Some(0)))
+            Ok(objects.get(&object.0)?.map_or(0, |v| v.value().0.into()))
+        })
     }
 
     /// Nothing where this program cannot use it.

@@ -9,7 +9,7 @@ use http::header::ETAG;
 use super::blob::Blob;
 use super::hashing::DigestHasher;
 use super::index::Change;
-use super::{Entry, Hot, Plan, Store, blocking};
+use super::{Entry, Hot, ObjectId, Plan, Store, blocking};
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::fault::Fault;
 
@@ -119,6 +119,30 @@ impl Store {
         let other = entry.other_name()?;
         let known = self.0.index.look_up(&other).ok()??;
         (known.object == entry.object && known.url == entry.url).then_some(other)
+    }
+
+    /// Returns the digest key that must be evicted together with `entry`. The digest key stays for as long as another
+    /// URL keeps the object in the cache, because peers and other mirrors find the object by that key. Blocks.
+    pub(super) fn digest_key_evicted_with(&self, entry: &Entry) -> Option<KeyHash> {
+        let key = entry.other_name().filter(|_| !entry.is_by_content())?;
+        let by_digest = self.0.index.look_up(&key).ok()??;
+        (by_digest.object == entry.object && !self.has_other_url(&entry.object, &[entry.key, key])).then_some(key)
+    }
+
+    /// Returns whether `entry` is a digest key whose object is also stored under a URL. Blocks.
+    pub(super) fn is_kept_by_url(&self, entry: &Entry) -> bool {
+        entry.is_by_content() && (self.twin(entry).is_some() || self.has_other_url(&entry.object, &[entry.key]))
+    }
+
+    /// Returns whether `object` is stored under a URL whose key is not in `known`. The directory is read only if the
+    /// index counts more keys than `known` contains.
+    fn has_other_url(&self, object: &ObjectId, known: &[KeyHash]) -> bool {
+        let is_other_url = |key: &KeyHash| {
+            let entry = self.0.index.look_up(key).ok().flatten();
+            !known.contains(key) && entry.is_some_and(|entry| entry.object == *object && !entry.is_by_content())
+        };
+        self.0.index.key_count(object).is_ok_and(|count| count > known.len() as u64)
+            && self.0.files.keys(object).is_ok_and(|keys| keys.iter().any(is_other_url))
     }
 }
 

@@ -223,6 +223,14 @@ impl Store {
         }
     }
 
+    /// Wakes the eviction thread if the cache exceeds its size. That thread gives up while the remaining objects are in
+    /// use or not yet in the index, so the writer thread repeats this check after each batch, and once a minute.
+    pub(super) fn enforce_limit(&self) {
+        if self.movable_bytes() + self.unmovable_bytes() > self.limit_bytes() {
+            self.evict_behind();
+        }
+    }
+
     /// Evicts in steps until nothing is too much, or nothing can be done about it.
     fn evict_surplus(&self) {
         while self.0.evictor.lock().is_some() {
@@ -271,19 +279,17 @@ impl Store {
             }
             freed += going.iter().map(|entry| entry.size.max(1)).sum::<u64>();
             evicted += going.len() as u64;
-            let names = |entry: &Arc<Entry>| {
-                let object = entry.object;
-                [Some(entry.key), self.twin(entry)].into_iter().flatten().map(move |key| (object, key))
-            };
-            let names: Vec<_> = going.iter().flat_map(names).collect();
-            let _order = self.order();
-            for (object, key) in names {
-                copies.push((object, key));
-                // Look-ups do not see it any more, and neither does the next sample.
-                let removal = Change::Remove(key);
-                self.reveal(&removal);
-                self.0.hot.remove(&key);
-                batch.push(removal);
+            for entry in going {
+                let keys = [Some(entry.key), self.digest_key_evicted_with(&entry)];
+                let _order = self.order();
+                for key in keys.into_iter().flatten() {
+                    copies.push((entry.object, key));
+                    // Look-ups do not see it any more, and neither does the next sample.
+                    let removal = Change::Remove(key);
+                    self.reveal(&removal);
+                    self.0.hot.remove(&key);
+                    batch.push(removal);
+                }
             }
         }
         if batch.is_empty() {
@@ -341,8 +347,10 @@ impl Store {
         let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
         let may_go = |entry: &Arc<Entry>| {
             let in_use = self.0.hot.peek(&entry.key).is_some_and(|hot| hot.is_in_use());
-            // The entry by content goes with the entry by URL.
-            !(in_use || entry.is_by_content() && self.twin(entry).is_some())
+            // Eviction writes to the index directly and would overtake an entry that is waiting for the writer thread.
+            // The writer would then restore that entry after its space had been given to another download.
+            let is_unwritten = self.0.index.is_awaited(&entry.object);
+            !(in_use || is_unwritten || self.is_kept_by_url(entry))
         };
         let from = KeyHash(entropy::random_bytes());
         let large = self.0.large.draw(from, LARGE_SAMPLE);

@@ -650,3 +650,41 @@ async fn what_cannot_be_read_for_another_reason_is_not_damaged() {
     std::fs::rename(dir.path().join("away"), dir.path().join("partial")).unwrap();
     assert!(store.drop_damaged(&entry, &fault(Errno::NOENT)) && !is_known());
 }
+
+#[tokio::test]
+async fn large_object_that_waits_for_the_writer_is_not_evicted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = store_in(&dir);
+    // The test takes the place of the writer thread, so the entry stays unwritten.
+    let (queue, unwritten) = channel();
+    let writer = store.changes().replace(queue).unwrap();
+    put(&store, A, &vec![1; 16 << 20]).await;
+    let change = unwritten.recv().unwrap();
+    assert!(store.begin(plan(B, Some(60 << 20))).is_err(), "its space cannot be reused yet");
+    writer.send(change).unwrap();
+    *store.changes() = Some(writer);
+    let _download = store.begin(plan(B, Some(60 << 20))).unwrap();
+    assert_eq!((store.usage().objects, store.usage().bytes), (0, 60 << 20));
+}
+
+#[tokio::test]
+async fn digest_key_is_evicted_with_the_last_url() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = store_in(&dir);
+    let entry = put(&store, A, &[1; 1000]).await;
+    let entry = store.with_digest(&entry, crate::content::Algorithm::Sha256).await.unwrap();
+    let digest_key = entry.digest.as_ref().unwrap().content_key().unwrap();
+    store.0.hot.remove(&key(A));
+    let mirrored = store.link(&entry, key(B), Url::parse(B).unwrap()).await.unwrap();
+    store.settle();
+    let is_stored = |key| store.0.index.look_up(&key).unwrap().is_some();
+
+    // A reader protects the second URL from eviction.
+    let reader = store.open_blob(&mirrored).await.unwrap();
+    assert!(store.begin(plan("http://example.org/c", Some(64 << 20))).is_err());
+    assert_eq!([key(A), key(B), digest_key].map(is_stored), [false, true, true]);
+
+    drop(reader);
+    store.begin(plan("http://example.org/c", Some(64 << 20))).unwrap();
+    assert_eq!([key(A), key(B), digest_key].map(is_stored), [false; 3]);
+}

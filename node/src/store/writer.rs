@@ -50,6 +50,7 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
             }
         }
         store.refill_index();
+        store.enforce_limit();
         let now = store.0.clock.now();
         if ended || now.since(*flushed_at.get_or_insert(now)) >= TOUCH_EVERY {
             flushed_at = Some(now);
