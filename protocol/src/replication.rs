@@ -23,6 +23,11 @@ const STEP: u32 = 10;
 const COPY_PATIENCE: Duration = Duration::from_secs(30);
 /// After a copy was made, its holder's inventory says so within this.
 const SETTLE: Duration = Duration::from_secs(5);
+/// After a node refuses a copy, the coordinator waits this long before it requests the same copy from that node again.
+/// The pause doubles with each further refusal.
+const PAUSE_MIN: Duration = Duration::from_secs(10);
+/// Upper limit of the pause. A refusal is also remembered for this long after its pause has ended.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// Copies that one home has made at once.
 const OPEN_MAX: usize = 8;
 /// Keys looked at in one call.
@@ -42,6 +47,15 @@ pub(crate) struct Replication {
     demand: Popularity<Key>,
     /// Copies asked for, with who takes them and until when that is believed.
     open: BTreeMap<Key, (NodeId, Instant)>,
+    /// Recent refusals. The map is bounded because at most `OPEN_MAX` copies are requested per second.
+    refusals: BTreeMap<(Key, NodeId), Refusal>,
+}
+
+/// The pause that follows a node's latest refusal to store a copy.
+#[derive(Clone, Copy, Debug)]
+struct Refusal {
+    pause: Duration,
+    until: Instant,
 }
 
 /// A node that could hold a copy.
@@ -65,6 +79,7 @@ impl Replication {
             report_at: Instant::from_micros(0),
             demand: Popularity::new(KEYS_MAX, HALF_LIFE),
             open: BTreeMap::new(),
+            refusals: BTreeMap::new(),
         }
     }
 
@@ -139,6 +154,7 @@ impl Replication {
         places: impl Fn(Key) -> Vec<Place>,
     ) -> Vec<(NodeId, Key, NodeId)> {
         self.open.retain(|_, (_, until)| now < *until);
+        self.refusals.retain(|_, refusal| now < refusal.until + PAUSE_MAX);
         let mut copies = Vec::new();
         for (key, demand) in self.demand.tops(now, SCAN_MAX) {
             if demand < SECOND_COPY || self.open.len() >= OPEN_MAX {
@@ -147,7 +163,11 @@ impl Replication {
             if self.open.contains_key(&key) || !is_home(key) {
                 continue;
             }
-            if let Some((to, from)) = choose(&places(key), self.wanted(demand)) {
+            let mut places = places(key);
+            for place in &mut places {
+                place.takes &= self.refusals.get(&(key, place.node)).is_none_or(|refusal| refusal.until <= now);
+            }
+            if let Some((to, from)) = choose(&places, self.wanted(demand)) {
                 self.open.insert(key, (to, now + COPY_PATIENCE));
                 copies.push((to, key, from));
             }
@@ -156,17 +176,23 @@ impl Replication {
         copies
     }
 
-    /// A copy was taken or not.
+    /// Records whether `from` stored the requested copy. After a refusal, another node can be chosen at once.
     pub(crate) fn copied(&mut self, now: Instant, from: NodeId, key: Key, done: bool) {
-        if let Some((to, until)) = self.open.get_mut(&key).filter(|(to, _)| *to == from) {
-            debug_assert_eq!(*to, from);
-            *until = if done { now + SETTLE } else { now };
+        let Some((_, until)) = self.open.get_mut(&key).filter(|(to, _)| *to == from) else { return };
+        let earlier = self.refusals.remove(&(key, from));
+        if done {
+            *until = now + SETTLE;
+        } else {
+            self.open.remove(&key);
+            let pause = earlier.map_or(PAUSE_MIN, |refusal| (refusal.pause * 2).min(PAUSE_MAX));
+            self.refusals.insert((key, from), Refusal { pause, until: now + pause });
         }
     }
 
     /// A member is gone: the copies it was taking will not come, and what it was told as a home the next home has to hear.
     pub(crate) fn gone(&mut self, now: Instant, node: NodeId) {
         self.open.retain(|_, (to, _)| *to != node);
+        self.refusals.retain(|(_, refuser), _| *refuser != node);
         let untold: Vec<Key> = self.told.iter().filter(|(_, home)| **home == node).map(|(key, _)| *key).collect();
         for key in untold {
             self.told.remove(&key);
@@ -243,14 +269,32 @@ mod tests {
                 replication.requested(now, KEY, 1);
                 replication.report(now + REPORT_EVERY, node(1), |_| Some(node(1)), &mut out);
             }
-            let places = [place(1, 0, 100, true), place(2, 0, 100, false)];
+            let places = [place(1, 0, 100, true), place(2, 0, 100, false), place(3, 0, 100, false)];
             let copies = replication.decide(at(62_000), node(1), |_| true, |_| places.to_vec());
             assert_eq!(copies.len(), expected, "{requests} requests");
-            // Not again while it is on its way, but again when it has failed.
+            // Not again while it is on its way, but from another node when it has failed.
             assert!(replication.decide(at(63_000), node(1), |_| true, |_| places.to_vec()).is_empty());
             replication.copied(at(63_500), node(2), KEY, false);
             assert_eq!(replication.decide(at(64_000), node(1), |_| true, |_| places.to_vec()).len(), expected);
         }
+    }
+
+    #[test]
+    fn refused_copy_is_requested_again_after_a_growing_pause() {
+        let mut replication = Replication::new(2);
+        let places = [place(1, 0, 100, true), place(2, 0, 100, false)];
+        let mut requested_at = Vec::new();
+        for second in 0..1000 {
+            let now = at(second * 1000);
+            replication.reported(now, &[Demand { key: KEY, amount: SECOND_COPY * 2 }]);
+            for (to, key, _) in replication.decide(now, node(1), |_| true, |_| places.to_vec()) {
+                requested_at.push(second);
+                replication.copied(now, to, key, false);
+            }
+        }
+        assert_eq!(requested_at, [0, 10, 30, 70, 150, 310, 610, 910]);
+        replication.decide(at(2_000_000), node(1), |_| false, |_| Vec::new());
+        assert!(replication.refusals.is_empty());
     }
 
     #[test]
