@@ -158,13 +158,29 @@ fn folder(what: &'static str, path: &Path) -> Finding {
     if path.exists() && !path.is_dir() {
         return fail(what, format!("{shown} is not a folder"), advice);
     }
-    let Some(nearest) = existing(path) else { return fail(what, format!("{shown} cannot be reached"), advice) };
+    if let Err(error) = path.try_exists() {
+        return fail(what, format!("{shown} cannot be reached: {error}"), advice);
+    }
+    let Some(nearest) = existing(path) else { return missing(what, path) };
     let writable = rustix::fs::access(nearest, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK);
     match writable {
         Ok(()) if nearest == path => ok(what, format!("{shown} is writable")),
-        Ok(()) => ok(what, format!("{shown} will be created")),
-        Err(error) => fail(what, format!("this user cannot write to {}: {error}", nearest.display()), advice),
+        Ok(()) if Some(nearest) == path.parent() => ok(what, format!("{shown} will be created")),
+        Ok(()) => {
+            let advice = "If it belongs on a separate disk, is that disk mounted? Otherwise the node creates the directory when it starts.";
+            warn(what, format!("the directory {shown} is missing"), advice)
+        }
+        Err(error) if nearest == path => fail(what, format!("this user cannot write to {shown}: {error}"), advice),
+        Err(_) => missing(what, path),
     }
+}
+
+/// Reports a directory that does not exist and that the node cannot create. The finding never names a parent directory:
+/// the nearest one can be `/`, and changing its owner would wreck the system.
+fn missing(what: &'static str, path: &Path) -> Finding {
+    let advice =
+        "Is the disk mounted? If it is, create this directory and make it writable for the user that runs imirror.";
+    fail(what, format!("the directory {} is missing, and the node cannot create it", path.display()), advice)
 }
 
 /// Stored objects are sent from mapped files, where the file system has such.
@@ -389,7 +405,9 @@ mod tests {
         let (missing, file) = (dir.path().join("a/b"), dir.path().join("file"));
         std::fs::write(&file, "").unwrap();
         assert_eq!(folder("x", dir.path()).verdict, Verdict::Ok);
-        assert!(folder("x", &missing).found.ends_with("a/b will be created"));
+        assert!(folder("x", &dir.path().join("a")).found.ends_with("a will be created"));
+        let unmounted = folder("x", &missing);
+        assert!(unmounted.found.ends_with("a/b is missing") && unmounted.advice.contains("mounted?"), "{unmounted:?}");
         assert!(!dir.path().join("a").exists());
         assert_eq!(folder("x", &file).verdict, Verdict::Fail);
     }

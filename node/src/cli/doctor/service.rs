@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Finding, existing, fail};
+use super::{Finding, existing, fail, missing};
 
 /// The unit, as systemd has read it.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -21,11 +21,6 @@ pub(super) fn folder(what: &'static str, path: &Path) -> Option<Finding> {
     let shown =
         Command::new("systemctl").args(["show", "imirror.service", properties]).stdin(Stdio::null()).output().ok()?;
     let unit = Unit::read(&String::from_utf8_lossy(&shown.stdout));
-    if let Some(found) = unit.forbids(path) {
-        let advice = "Add `ReadWritePaths=` with this folder to the unit (`systemctl edit imirror`), and restart it.";
-        return Some(fail(what, found, advice));
-    }
-    let nearest = existing(path)?;
     let may_write = |folder: &Path| {
         let as_user = ["-u", &unit.user, "--", "test", "-w"];
         let tried =
@@ -34,11 +29,8 @@ pub(super) fn folder(what: &'static str, path: &Path) -> Option<Finding> {
         tried.map_or(true, |status| status.code() != Some(1))
     };
     // Only root can try it as somebody else.
-    if unit.user.is_empty() || !rustix::process::geteuid().is_root() || may_write(nearest) {
-        return None;
-    }
-    let found = format!("the service runs as the user {}, who cannot write to {}", unit.user, nearest.display());
-    Some(fail(what, found, "Give it the folder: `chown -R imirror:imirror` with this path."))
+    let can_try = !unit.user.is_empty() && rustix::process::geteuid().is_root();
+    unit.examine(what, path, |folder| !can_try || may_write(folder))
 }
 
 impl Unit {
@@ -65,6 +57,25 @@ impl Unit {
         }
     }
 
+    /// Returns why the service cannot use `path`, if it cannot. `may_write` tests a directory as the service's user.
+    fn examine(&self, what: &'static str, path: &Path, may_write: impl Fn(&Path) -> bool) -> Option<Finding> {
+        let forbidden = self.forbids(path);
+        if forbidden.is_none() && may_write(existing(path)?) {
+            return None;
+        }
+        if path.try_exists().is_ok_and(|exists| !exists) {
+            return Some(missing(what, path));
+        }
+        if let Some(found) = forbidden {
+            let advice =
+                "Add `ReadWritePaths=` with this folder to the unit (`systemctl edit imirror`), and restart it.";
+            return Some(fail(what, found, advice));
+        }
+        let found = format!("the service runs as the user {}, who cannot write to {}", self.user, path.display());
+        let advice = "If only imirror uses this directory, run `chown -R imirror:imirror` on it. Otherwise configure a dedicated directory.";
+        path.is_dir().then(|| fail(what, found, advice))
+    }
+
     fn forbids(&self, path: &Path) -> Option<String> {
         let is_permitted = !self.is_strict || self.writable.iter().any(|folder| path.starts_with(folder));
         (!is_permitted).then(|| format!("the unit of the service does not permit it to write to {}", path.display()))
@@ -74,6 +85,21 @@ impl Unit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_directory_is_reported_without_a_parent_or_chown() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data/imirror");
+        for unit in ["User=imirror\n", "User=imirror\nProtectSystem=strict\n"] {
+            let text = Unit::read(unit).examine("cache", &path, |_| false).unwrap().trouble().unwrap();
+            let text = text.replace(path.to_str().unwrap(), "PATH");
+            assert!(text.contains("PATH is missing") && text.contains("Is the disk mounted?"), "{text}");
+            assert!(!text.contains('/') && !text.contains("chown"), "{text}");
+        }
+        let unit = Unit::read("User=imirror\n");
+        assert!(unit.examine("cache", dir.path(), |_| false).unwrap().advice.contains("chown"));
+        assert!(unit.examine("cache", &path, |_| true).is_none());
+    }
 
     #[test]
     fn a_folder_has_to_be_permitted_by_the_unit() {
