@@ -174,3 +174,23 @@ fn root_is_told_that_the_folder_belongs_to_the_service() {
     let said = node.log();
     assert!(said.contains("belongs to user 12345") && said.contains("systemctl start imirror"), "{said}");
 }
+
+#[test]
+fn large_packages_in_quick_succession_keep_the_cache_within_its_size() {
+    let (origin, mut node) = pair();
+    let config = node.dir().join("imirror.toml");
+    std::fs::write(&config, std::fs::read_to_string(&config).unwrap().replace("1GiB", "30MiB")).unwrap();
+    node.stop();
+    node.run();
+    let sizes = [5, 8, 10, 12, 16, 20, 24];
+    for mib in sizes {
+        origin.put(&format!("/p{mib}_1.deb"), Page::new(vec![mib; usize::from(mib) << 20]));
+    }
+    for mib in sizes.repeat(2) {
+        let answer = node.get(&origin.url(&format!("/p{mib}_1.deb")));
+        assert!(answer.complete && answer.body.len() == usize::from(mib) << 20);
+    }
+    node.stop();
+    let stored: u64 = node.objects().iter().map(|path| path.metadata().unwrap().len()).sum();
+    assert!((1..=30 << 20).contains(&stored), "{stored}");
+}

@@ -212,8 +212,12 @@ fn pipelined_requests_are_answered_in_their_order() {
     squid.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n2\r\n0\r\n\r\n").unwrap();
     assert_eq!(client.answer(false).unwrap().status, 200);
     right(&client.answer(false).unwrap(), &body);
-    drop(squid);
-    assert!(client.answer(false).is_none(), "an idle connection that the proxy closes is closed");
+    client.send(page);
+    expect(&mut squid, page);
+    squid.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 1\r\n\r\n3").unwrap();
+    right(&client.answer(false).unwrap(), b"3");
+    assert_eq!(squid.read(&mut [0]).unwrap(), 0, "the response announced the end of the connection");
+    assert!(client.answer(false).is_none());
 }
 
 #[test]
@@ -277,11 +281,10 @@ fn a_squid_that_restarts_and_one_without_the_lines_for_nodes() {
     let mut idle = open();
     right(&get(&mut idle, &url, LOGIN), b"news");
     squid.stop();
-    assert!(idle.answer(false).is_none(), "its connections end with it");
     assert_eq!(get(&mut open(), &url, LOGIN).status, 502);
     squid.run();
     squid.wait_for("the port for nodes", || TcpStream::connect(central).is_ok());
-    right(&get(&mut open(), &url, LOGIN), b"news");
+    right(&get(&mut idle, &url, LOGIN), b"news");
     let doctor = || String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(doctor().contains(&format!("{central} accepts this node")), "{}", doctor());
 
@@ -334,4 +337,94 @@ fn nodes_that_take_each_other_for_the_central_proxy_say_so() {
         let text = String::from_utf8_lossy(&answer.body);
         assert!(answer.status == 508 && text.contains("[central_proxy] address"), "{answer:?} {text}");
     }
+}
+
+#[test]
+fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
+    let (origin, central) = (Origin::start(), Central::new());
+    let (_node, listen) = front(&origin, &central.address(), "");
+    let body = content(1, 3_000_000);
+    origin.put(&package(1), Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
+    let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
+    let request = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(1)));
+    let mut client = Connection::over(from(CLIENT, listen));
+    client.send(&[page, &request].concat());
+    let (mut squid, _) = central.accept(page);
+    squid.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+    assert_eq!(client.answer(false).unwrap().status, 204);
+    assert_eq!(client.head().unwrap().0, 200);
+    drop(squid);
+    client.send(&[&request, page].concat());
+    origin.release();
+    assert!(client.read(body.len()) == body);
+    right(&client.answer(false).unwrap(), &body);
+    let (mut squid, _) = central.accept(page);
+    squid.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+    assert_eq!(client.answer(false).unwrap().status, 204);
+}
+
+#[test]
+fn last_response_arrives_whole_despite_unread_requests() {
+    let (origin, central) = (Origin::start(), Central::new());
+    let (_node, listen) = front(&origin, &central.address(), "");
+    let body = content(1, 3_000_000);
+    origin.put(&package(1), Page::new(body.clone()));
+    let request = format!("GET {} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n", origin.url(&package(1)));
+    let mut client = Connection::over(from(CLIENT, listen));
+    client.send(&request.repeat(200));
+    right(&client.answer(false).unwrap(), &body);
+}
+
+#[test]
+fn forwarded_for_mode_lets_no_client_choose_its_address() {
+    let (origin, central) = (Origin::start(), free_port());
+    let (node, listen) = front(&origin, &central.to_string(), "client_address = \"x-forwarded-for\"\n");
+    let mut squid = squid(&node, central.port());
+    squid.run();
+    origin.put("/news", Page::new(b"news".to_vec()));
+    let url = origin.url("/news");
+    for ambiguous in [
+        format!("GET {url} HTTP/1.1\r\nHost: a\r\nX: a\r\n b\r\n\r\n"),
+        format!("GET {url}\r\n\r\n"),
+        "\x16\x03\x01".to_owned(),
+    ] {
+        let mut client = Connection::over(from(CLIENT, listen));
+        client.send(&format!("{ambiguous}GET {url} HTTP/1.1\r\nHost: a\r\n{LOGIN}"));
+        assert_eq!(client.answer(false).unwrap().status, 400, "{ambiguous:?}");
+        assert!(client.answer(false).is_none());
+    }
+    // Squid trusts this client's address, because it is also the node's address.
+    let mut client = Connection::over(from([127, 0, 0, 1], listen));
+    right(&get(&mut client, &url, &format!("{LOGIN}X-Forwarded-For: 127.0.0.77\r\n")), b"news");
+    assert_eq!(squid.logged(&url, 1)[2], "127.0.0.1");
+}
+
+#[test]
+fn verdicts_follow_squids_rules_for_each_server_and_method() {
+    let (origin, blocked, redirected, central) = (Origin::start(), Origin::start(), Origin::start(), free_port());
+    let listen = free_port();
+    let section =
+        format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\nlogin_for_packages = true\n");
+    let node = Node::start(&[origin.address(), blocked.address(), redirected.address()], &section);
+    let port = |origin: &Origin| origin.address().to_string().rsplit(':').next().unwrap().to_owned();
+    let mut squid = Squid::new();
+    squid.configure(&format!(
+        "{}acl blocked port {}\nacl redirected port {}\ndeny_info http://example.org/blocked redirected\n\
+         http_access deny blocked\nhttp_access deny redirected\nhttp_access allow all\n",
+        snippet(&node, &["--kind", "front"]),
+        port(&blocked),
+        port(&redirected)
+    ));
+    squid.run();
+    let [body, ..] = [&origin, &blocked, &redirected].map(|origin| put(origin, 1));
+    let mut client = Connection::over(from(CLIENT, listen));
+    for _ in 0..2 {
+        right(&get(&mut client, &origin.url(&package(1)), ""), &body);
+        client.send(&format!("HEAD {} HTTP/1.1\r\nHost: a\r\n\r\n", blocked.url(&package(1))));
+        assert_eq!(client.answer(true).unwrap().status, 403);
+        let refused = get(&mut client, &blocked.url(&package(1)), "");
+        assert!(refused.status == 403 && refused.complete && !refused.body.is_empty(), "{refused:?}");
+        assert_eq!(get(&mut client, &redirected.url(&package(1)), "").status, 302);
+    }
+    squid.logged(&blocked.url(&package(1)), 1);
 }
