@@ -58,6 +58,12 @@ fn squid(node: &Node, port: u16) -> Squid {
     squid
 }
 
+/// Starts Squid and waits for its port for nodes, which opens after its usual port.
+fn start(squid: &mut Squid, central: SocketAddr) {
+    squid.run();
+    squid.wait_for("the port for nodes", || TcpStream::connect(central).is_ok());
+}
+
 #[test]
 fn pages_packages_and_uploads_on_one_connection_each_from_where_they_belong() {
     let origin = Origin::start();
@@ -65,7 +71,7 @@ fn pages_packages_and_uploads_on_one_connection_each_from_where_they_belong() {
         let central = free_port();
         let (node, listen) = front(&origin, &central.to_string(), &format!("client_address = \"{by}\"\n"));
         let mut squid = squid(&node, central.port());
-        squid.run();
+        start(&mut squid, central);
         origin.put("/news", Page::new(b"news".to_vec()));
         let body = put(&origin, 1);
         let mut client = Connection::over(from(CLIENT, listen));
@@ -103,7 +109,7 @@ fn packages_may_need_the_login_and_squid_is_asked_once() {
     let (origin, central) = (Origin::start(), free_port());
     let (node, listen) = front(&origin, &central.to_string(), "login_for_packages = true\n");
     let mut squid = squid(&node, central.port());
-    squid.run();
+    start(&mut squid, central);
     let body = put(&origin, 1);
     for _ in 0..3 {
         let mut client = Connection::over(from(CLIENT, listen));
@@ -274,7 +280,7 @@ fn a_squid_that_restarts_and_one_without_the_lines_for_nodes() {
     let (origin, central) = (Origin::start(), free_port());
     let (node, listen) = front(&origin, &central.to_string(), "");
     let mut squid = squid(&node, central.port());
-    squid.run();
+    start(&mut squid, central);
     origin.put("/news", Page::new(b"news".to_vec()));
     let url = origin.url("/news");
     let open = || Connection::over(from(CLIENT, listen));
@@ -282,8 +288,7 @@ fn a_squid_that_restarts_and_one_without_the_lines_for_nodes() {
     right(&get(&mut idle, &url, LOGIN), b"news");
     squid.stop();
     assert_eq!(get(&mut open(), &url, LOGIN).status, 502);
-    squid.run();
-    squid.wait_for("the port for nodes", || TcpStream::connect(central).is_ok());
+    start(&mut squid, central);
     right(&get(&mut idle, &url, LOGIN), b"news");
     let doctor = || String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(doctor().contains(&format!("{central} accepts this node")), "{}", doctor());
@@ -291,8 +296,7 @@ fn a_squid_that_restarts_and_one_without_the_lines_for_nodes() {
     squid.stop();
     for (port, why) in [("", "refuses to be told"), (" require-proxy-header", "without an answer")] {
         squid.configure(&format!("http_port {central}{port}\nhttp_access allow all\n"));
-        squid.run();
-        squid.wait_for("the port for nodes", || TcpStream::connect(central).is_ok());
+        start(&mut squid, central);
         let said = doctor();
         assert!(said.contains(why) && said.contains("squid-config --kind front"), "{said}");
         squid.stop();
@@ -380,7 +384,7 @@ fn forwarded_for_mode_lets_no_client_choose_its_address() {
     let (origin, central) = (Origin::start(), free_port());
     let (node, listen) = front(&origin, &central.to_string(), "client_address = \"x-forwarded-for\"\n");
     let mut squid = squid(&node, central.port());
-    squid.run();
+    start(&mut squid, central);
     origin.put("/news", Page::new(b"news".to_vec()));
     let url = origin.url("/news");
     for ambiguous in [
@@ -415,7 +419,7 @@ fn verdicts_follow_squids_rules_for_each_server_and_method() {
         port(&blocked),
         port(&redirected)
     ));
-    squid.run();
+    start(&mut squid, central);
     let [body, ..] = [&origin, &blocked, &redirected].map(|origin| put(origin, 1));
     let mut client = Connection::over(from(CLIENT, listen));
     for _ in 0..2 {
