@@ -183,7 +183,7 @@ fn a_program_that_keeps_the_port_of_multicast_dns_for_itself_is_noticed() {
     node.run();
     node.wait_for_words("UDP port 5353 is held by another program");
     let said = examined(&node);
-    assert!(said.contains("warn  multicast       another program holds UDP port 5353"), "{said}");
+    assert!(said.contains("warn  multicast       another program has exclusive use of UDP port 5353"), "{said}");
     drop(holder);
     let said = examined(&node);
     assert!(said.contains("ok    multicast       works on eth0"), "{said}");
@@ -196,7 +196,7 @@ fn doctor_hears_a_node_by_udp_and_is_not_taken_for_one() {
     node.run();
     let other = Node::on(lan.host(1), "lab2", "[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n");
     let said = examined(&other);
-    assert!(said.contains("UDP to nodes    1 of 1 known addresses answer"), "{said}");
+    assert!(said.contains("UDP to nodes    1 of 1 known addresses respond"), "{said}");
     assert!(!node.log().contains("let in"), "{}", node.log());
 }
 

@@ -341,7 +341,7 @@ fn a_disk_that_maps_no_files_is_read() {
     }
     sizes.iter().for_each(|size| assert_eq!(origin.sent(&name(*size)), *size, "once: {}", node.log()));
     let doctor = node.doctor();
-    assert!(String::from_utf8_lossy(&doctor.stdout).contains("maps no files"), "{doctor:?}");
+    assert!(String::from_utf8_lossy(&doctor.stdout).contains("does not support memory-mapped files"), "{doctor:?}");
     node.stop();
     fuse.kill().unwrap();
     fuse.wait().unwrap();

@@ -383,5 +383,5 @@ fn where_udp_does_not_pass_each_node_serves_alone_and_without_delay() {
     assert_eq!(site[1].log().matches("answers by TCP but not by UDP").count(), 1, "said once");
     let examined = site[1].command(&["doctor"]).output().unwrap();
     let said = String::from_utf8_lossy(&examined.stdout).into_owned();
-    assert!(said.contains(&format!("{}:3142 answers by TCP but not by UDP", lan.host(0).address())), "{said}");
+    assert!(said.contains(&format!("{}:3142 responds over TCP but not over UDP", lan.host(0).address())), "{said}");
 }

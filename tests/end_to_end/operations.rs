@@ -252,7 +252,7 @@ fn doctor_has_advice_for_a_server_that_does_not_answer_and_none_for_a_mistyped_o
     node.wait_for(|| said(&node, &["status"]).contains("UNREACHABLE"));
     let examined = String::from_utf8(node.doctor().stdout).unwrap();
     assert!(examined.contains(&format!("warn  upstream        {silent}")), "{examined}");
-    assert!(examined.contains("Is the uplink up"), "{examined}");
+    assert!(examined.contains("Check the internet connection"), "{examined}");
 }
 
 #[test]

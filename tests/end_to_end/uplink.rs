@@ -123,7 +123,7 @@ fn without_certificates_the_node_says_so_and_serves_plain_http() {
     let text = String::from_utf8(doctor.stdout).unwrap();
     assert!(!doctor.status.success(), "{text}");
     let finding = text.split_once("FAIL  CA certificates").expect(&text).1;
-    assert!(finding.contains("install the package ca-certificates"), "{text}");
+    assert!(finding.contains("Install the ca-certificates package"), "{text}");
     std::fs::write(&missing, authority.pem()).unwrap();
     assert_eq!(node.get(&secure.url(DEB)).body, body, "mended without a restart");
 }
@@ -211,7 +211,7 @@ fn a_first_name_server_that_is_silent_costs_a_pause() {
         assert!(silent.load(Ordering::SeqCst) >= 2 && good.load(Ordering::SeqCst) >= 2);
         let doctor = node.command(&["doctor"]).output().unwrap();
         let text = String::from_utf8(doctor.stdout).unwrap();
-        assert!(text.contains("warn  name servers    no answer from 127.0.0.2\n"), "{text}");
+        assert!(text.contains("warn  name servers    no response from 127.0.0.2\n"), "{text}");
     });
 }
 

@@ -100,8 +100,8 @@ pub(super) fn examine(config: &Config) -> Vec<Finding> {
 
 /// It has another user than root, and less than root may write: what this program can do here it may not.
 fn stopped_service() -> Finding {
-    let advice = "`journalctl -u imirror` says why it has stopped, `systemctl start imirror` starts it.";
-    warn("service", "imirror is installed as a service, which is not running", advice)
+    let advice = "Start it with `systemctl start imirror`, or run `journalctl -u imirror` to see why it stopped.";
+    warn("service", "the imirror service is installed but not running", advice)
 }
 
 fn keyring(name: &str, path: &Path) -> Finding {
@@ -110,7 +110,7 @@ fn keyring(name: &str, path: &Path) -> Finding {
         Err(why) => fail(
             "keyring",
             format!("{name}: {why}"),
-            "Correct `keyring` or install gpgv: until then the node serves nothing new of this repository.",
+            "Correct `keyring` or install gpgv. Until then, the node serves no new metadata for this repository.",
         ),
     }
 }
@@ -154,12 +154,12 @@ fn existing(path: &Path) -> Option<&Path> {
 
 fn folder(what: &'static str, path: &Path) -> Finding {
     let shown = path.display();
-    let advice = "Make it writable for the user that runs imirror, or set another folder in the configuration.";
+    let advice = "Make it writable for the user that runs imirror, or set another directory in the configuration.";
     if path.exists() && !path.is_dir() {
-        return fail(what, format!("{shown} is not a folder"), advice);
+        return fail(what, format!("{shown} is not a directory"), advice);
     }
     if let Err(error) = path.try_exists() {
-        return fail(what, format!("{shown} cannot be reached: {error}"), advice);
+        return fail(what, format!("cannot access {shown}: {error}"), advice);
     }
     let Some(nearest) = existing(path) else { return missing(what, path) };
     let writable = rustix::fs::access(nearest, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK);
@@ -188,31 +188,34 @@ fn mapped(folder: Finding, path: &Path) -> Finding {
     if folder.verdict != Verdict::Ok || !disk::maps_files(path).is_ok_and(|maps| !maps) {
         return folder;
     }
-    let found = format!("{} is on a file system that maps no files, which takes more of the processor", path.display());
-    warn(folder.what, found, "Set `cache_dir` to a folder on a local disk if the node is too slow.")
+    let found = format!(
+        "{} is on a file system that does not support memory-mapped files, which increases CPU usage",
+        path.display()
+    );
+    warn(folder.what, found, "Set `cache_dir` to a directory on a local disk if the node is too slow.")
 }
 
 fn room(space: Option<Space>) -> Finding {
-    let advice =
-        "Free some space, or set `cache_dir` to a larger file system. The node always leaves a twentieth free.";
+    let advice = "Free some disk space, or move `cache_dir` to a larger file system. The node always leaves 5% free.";
     match space {
-        None => fail("room", "the free space of the cache folder cannot be read", "See the cache folder above."),
+        None => {
+            fail("room", "cannot determine the free space in the cache directory", "Fix the cache directory first.")
+        }
         Some(space) if space.free > 2 * space.reserve() => ok("room", format!("{} free", bytes(space.free))),
         Some(space) if space.free > space.reserve() => warn("room", format!("only {} free", bytes(space.free)), advice),
-        Some(space) => fail("room", format!("{} free: the node stores nothing more", bytes(space.free)), advice),
+        Some(space) => fail("room", format!("{} free: the node cannot cache new files", bytes(space.free)), advice),
     }
 }
 
 pub(super) fn port(config: &Config, is_running: bool) -> Finding {
     let listen = config.listen;
     if is_running {
-        return ok("port", format!("a node is running and listens on {listen}"));
+        return ok("port", format!("a node is running and listening on {listen}"));
     }
     match TcpListener::bind(listen) {
         Ok(_) => ok("port", format!("{listen} is free")),
         Err(error) => {
-            let advice =
-                "Stop the other program, which may be another imirror or apt-cacher-ng, or set another `listen`.";
+            let advice = "Stop the other program, which may be another imirror or apt-cacher-ng, or set `listen` to another address.";
             fail("port", format!("{listen}: {error}"), advice)
         }
     }
@@ -222,7 +225,7 @@ fn files(most: Option<u64>) -> Finding {
     match most {
         Some(most) if most < FILES_MIN => {
             let advice = "Raise the limit: LimitNOFILE=65536 in the unit, or `ulimit -n 65536`.";
-            warn("open files", format!("at most {most}, too few for many clients"), advice)
+            warn("open files", format!("the limit of {most} is too low for a large number of clients"), advice)
         }
         Some(most) => ok("open files", format!("at most {most}")),
         None => ok("open files", "no limit"),
@@ -235,7 +238,7 @@ fn clock(now_seconds: u64) -> Finding {
     }
     fail(
         "clock",
-        "the date is years behind, so certificates look invalid",
+        "the date is years in the past, so certificates appear invalid",
         "Set the clock: `timedatectl set-ntp true`.",
     )
 }
@@ -248,9 +251,9 @@ fn roots() -> Finding {
 fn certificates(count: usize, error: Option<String>) -> Finding {
     match count {
         0 => {
-            let advice = "HTTPS needs them: install the package ca-certificates, or set SSL_CERT_FILE.";
+            let advice = "Install the ca-certificates package, or set SSL_CERT_FILE.";
             let why = error.map(|error| format!(" ({error})")).unwrap_or_default();
-            fail("CA certificates", format!("none found{why}: downloads over HTTPS fail"), advice)
+            fail("CA certificates", format!("none found{why}, so HTTPS downloads will fail"), advice)
         }
         count => ok("CA certificates", format!("{count} found")),
     }
@@ -260,14 +263,14 @@ fn certificates(count: usize, error: Option<String>) -> Finding {
 fn names(config: &Config, servers: &[String], silent: &[String]) -> Finding {
     match (servers, silent, &config.upstream.proxy) {
         ([], _, None) => {
-            let advice = "Add a name server to /etc/resolv.conf, or set `[upstream] proxy`: a parent proxy resolves names itself.";
-            warn("name servers", "none in /etc/resolv.conf: the names of mirrors may not resolve", advice)
+            let advice = "Add a name server to /etc/resolv.conf, or set `[upstream] proxy` so that the parent proxy resolves names.";
+            warn("name servers", "none in /etc/resolv.conf, so mirror host names may not resolve", advice)
         }
-        ([], _, Some(_)) => ok("name servers", "none, and none needed: the parent proxy resolves names"),
+        ([], _, Some(_)) => ok("name servers", "not needed because the parent proxy resolves names"),
         (_, [], _) => ok("name servers", format!("{} configured", servers.len())),
         _ => {
-            let advice = "Start it, or put one that answers into /etc/resolv.conf: each new name is waited for, or not found at all.";
-            warn("name servers", format!("no answer from {}", silent.join(", ")), advice)
+            let advice = "Start the name server, or put a working one in /etc/resolv.conf. Until then, DNS lookups are slow or fail.";
+            warn("name servers", format!("no response from {}", silent.join(", ")), advice)
         }
     }
 }
@@ -289,8 +292,12 @@ fn resolves(server: &str) -> bool {
 fn parent(config: &Config) -> Finding {
     let Some(proxy) = &config.upstream.proxy else { return ok("parent proxy", "none configured") };
     match wait_for(async { upstreams(config).ask_parent(proxy, PROXY_PATIENCE).await }) {
-        Ok(()) => ok("parent proxy", format!("{}:{} serves this node", proxy.host, proxy.port)),
-        Err(why) => fail("parent proxy", why, "The node has no other way out than `[upstream] proxy` (or http_proxy)."),
+        Ok(()) => ok("parent proxy", format!("{}:{} accepts requests from this node", proxy.host, proxy.port)),
+        Err(why) => fail(
+            "parent proxy",
+            why,
+            "All downloads go through this proxy. Check `[upstream] proxy` or the http_proxy variable.",
+        ),
     }
 }
 
@@ -305,7 +312,9 @@ fn central(config: &Config) -> Option<Finding> {
     });
     Some(match asked {
         Ok(()) => ok("central proxy", format!("{address} accepts this node")),
-        Err(why) => fail("central proxy", why, "Until then clients get packages and nothing else."),
+        Err(why) => {
+            fail("central proxy", why, "Until this is fixed, clients can download packages but no other content.")
+        }
     })
 }
 
@@ -327,10 +336,11 @@ fn udp_buffers(most: Option<u64>) -> Finding {
     match most {
         Some(most) if most >= UDP_BUFFER_MIN => ok("UDP buffers", format!("up to {}", bytes(most))),
         Some(most) => {
-            let advice = "With several nodes: `sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
+            let advice =
+                "If the site has several nodes, run `sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
             warn("UDP buffers", format!("at most {}, which slows transfers between nodes", bytes(most)), advice)
         }
-        None => warn("UDP buffers", "the limit cannot be read", "Check net.core.rmem_max."),
+        None => warn("UDP buffers", "cannot read the limit", "Check net.core.rmem_max."),
     }
 }
 
@@ -347,16 +357,18 @@ fn udp_to_nodes(others: &[SocketAddr]) -> Finding {
     let (heard, silent): (Vec<_>, Vec<_>) = others.iter().partition(|other| answers_by_udp(**other, &greeting()));
     match silent.into_iter().find(by_tcp) {
         Some(other) => {
-            let advice = "Allow UDP on that port in both directions. Without it each node downloads for itself.";
-            warn("UDP to nodes", format!("{other} answers by TCP but not by UDP"), advice)
+            let advice = "Allow UDP on that port in both directions. Until then, the nodes cannot share their caches.";
+            warn("UDP to nodes", format!("{other} responds over TCP but not over UDP"), advice)
         }
         None if others.is_empty() => ok("UDP to nodes", "no other node known"),
         None if heard.is_empty() => {
-            let advice = "Start the nodes there. If they are gone for good, delete the file `peers` in the state folder, or correct `[site] seeds`.";
-            let found = format!("none of {} known addresses answers: each node downloads for itself", others.len());
+            let advice = "Start the other nodes. If they were removed permanently, delete the file `peers` in the state \
+             directory, or correct `[site] seeds`.";
+            let found =
+                format!("none of {} known addresses responds, so the nodes cannot share their caches", others.len());
             warn("UDP to nodes", found, advice)
         }
-        None => ok("UDP to nodes", format!("{} of {} known addresses answer", heard.len(), others.len())),
+        None => ok("UDP to nodes", format!("{} of {} known addresses respond", heard.len(), others.len())),
     }
 }
 
@@ -468,8 +480,8 @@ mod tests {
         let findings = [ok("clock", "the date is plausible"), certificates(0, Some("cannot be read".into()))];
         insta::assert_snapshot!(screen(&findings), @r##"
 ok    clock           the date is plausible
-FAIL  CA certificates none found (cannot be read): downloads over HTTPS fail
-                      HTTPS needs them: install the package ca-certificates, or set SSL_CERT_FILE.
+FAIL  CA certificates none found (cannot be read), so HTTPS downloads will fail
+                      Install the ca-certificates package, or set SSL_CERT_FILE.
 "##);
     }
 }

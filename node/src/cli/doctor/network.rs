@@ -19,7 +19,7 @@ pub(super) fn multicast(config: &Config) -> Finding {
     let tried = match discovery::links().as_slice() {
         [] => Err("no interface is connected to a network".to_owned()),
         links => discovery::listen_for_multicast_dns()
-            .map_err(|error| format!("another program holds UDP port {} for itself: {error}", MDNS.1))
+            .map_err(|error| format!("another program has exclusive use of UDP port {}: {error}", MDNS.1))
             .and_then(|()| send_query().map_err(|error| format!("cannot send a packet: {error}")))
             .map(|()| links.join(", ")),
     };
@@ -33,13 +33,13 @@ fn send_query() -> std::io::Result<()> {
 
 /// `tried`: the interfaces that take multicast, or why none does; `None` when it is switched off.
 fn judge_multicast(tried: Option<Result<String, String>>, seeds: usize) -> Finding {
-    let advice = "With several nodes: name another one in `[site] seeds`.";
+    let advice = "If the site has several nodes, add one of the others to `[site] seeds`.";
     match (tried, seeds) {
         (Some(Ok(links)), _) => ok("multicast", format!("works on {links}")),
-        (Some(Err(why)), 0) => warn("multicast", format!("{why}: nodes do not find each other by themselves"), advice),
-        (Some(Err(why)), _) => ok("multicast", format!("{why}; the node asks its seeds instead")),
-        (None, 0) => warn("multicast", "switched off, and there are no seeds: nodes do not find each other", advice),
-        (None, _) => ok("multicast", "switched off; the node asks its seeds instead"),
+        (Some(Err(why)), 0) => warn("multicast", format!("{why}, so nodes cannot discover each other"), advice),
+        (Some(Err(why)), _) => ok("multicast", format!("{why}; the node uses `[site] seeds` instead")),
+        (None, 0) => warn("multicast", "disabled and no seeds are set, so nodes cannot discover each other", advice),
+        (None, _) => ok("multicast", "disabled; the node uses `[site] seeds` instead"),
     }
 }
 
@@ -94,27 +94,30 @@ fn drops_by_default(chains: &str) -> bool {
 
 /// `front` is where clients of the central proxy come in.
 fn judge_firewall(found: Firewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
-    let front = front.map(|front| format!(", {}/tcp for those of the central proxy", front.port())).unwrap_or_default();
+    let front =
+        front.map(|front| format!(", {}/tcp for clients of the central proxy", front.port())).unwrap_or_default();
     let ports = format!("{port}/tcp for clients{front}, {port}/udp and 5353/udp for other nodes", port = listen.port());
     match found {
         _ if listen.ip().is_loopback() => ok("firewall", "not relevant: the node serves this machine only"),
-        Firewall::None => ok("firewall", "none that drops incoming packets by default"),
+        Firewall::None => ok("firewall", "no firewall drops incoming packets by default"),
         Firewall::Firewalld => warn(
             "firewall",
             format!("firewalld is running and must allow {ports}"),
-            "Unless it does: `firewall-cmd --permanent --add-service=imirror && firewall-cmd --reload`.",
+            "If the ports are not open yet, run `firewall-cmd --permanent --add-service=imirror && firewall-cmd --reload`.",
         ),
-        Firewall::Ufw => {
-            warn("firewall", format!("ufw is enabled and must allow {ports}"), "Unless it does: `ufw allow imirror`.")
-        }
+        Firewall::Ufw => warn(
+            "firewall",
+            format!("ufw is enabled and must allow {ports}"),
+            "If the ports are not open yet, run `ufw allow imirror`.",
+        ),
         Firewall::Rules => warn(
             "firewall",
             format!("incoming packets are dropped by default; the rules must allow {ports}"),
-            "See `nft list ruleset`: all is well if it accepts these ports.",
+            "Run `nft list ruleset`. If the rules accept these ports, no action is needed.",
         ),
         Firewall::Hidden => warn(
             "firewall",
-            format!("only root can read its rules; they must allow {ports}"),
+            format!("only root can read the firewall rules; they must allow {ports}"),
             "Run `imirror doctor` as root.",
         ),
     }
@@ -147,7 +150,7 @@ mod tests {
             let finding = judge_firewall(found, listen, Some("[::]:3128".parse().unwrap()));
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
             assert!(finding.found.contains("3142/tcp") && finding.found.contains("3142/udp"), "{finding:?}");
-            assert!(finding.found.contains("3128/tcp for those of the central proxy"), "{finding:?}");
+            assert!(finding.found.contains("3128/tcp for clients of the central proxy"), "{finding:?}");
             assert_eq!(judge_firewall(found, "127.0.0.1:3142".parse().unwrap(), None).verdict, Verdict::Ok);
         }
     }

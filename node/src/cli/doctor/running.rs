@@ -22,7 +22,8 @@ pub(super) fn examine(socket: &Path) -> Vec<Finding> {
     match told() {
         Ok((status, health)) => judge(&status, &health),
         Err(error) => {
-            let advice = "`journalctl -u imirror` may say why; `systemctl restart imirror` starts it anew.";
+            let advice =
+                "Check `journalctl -u imirror` for errors, and restart the node with `systemctl restart imirror`.";
             vec![fail("running node", format!("{error:#}"), advice)]
         }
     }
@@ -31,36 +32,33 @@ pub(super) fn examine(socket: &Path) -> Vec<Finding> {
 fn judge(status: &Status, health: &Health) -> Vec<Finding> {
     let mut findings = Vec::new();
     for reason in &health.degraded {
-        let advice = "Make room on the disk, or mount it so that the node can write. Until then files are passed on and not stored.";
+        let advice =
+            "Free some disk space, or remount the disk read-write. Until then, files are served but not cached.";
         findings.push(fail("store", reason, advice));
     }
     for server in &health.unreachable {
-        let advice = "Is the uplink up, the server's name right, and does the proxy on the way permit it? The node asks it again by itself. Until \
-                      it answers, clients get what is stored, and the rest from other mirrors.";
+        let advice = "Check the internet connection, the server's host name and the rules of any proxy. The node retries \
+         automatically. Meanwhile, clients get cached files, and other files from other mirrors.";
         findings.push(warn("upstream", server, advice));
     }
     for node in &status.site.gone {
         let ago = duration(Duration::from_secs(node.seconds));
-        let found = format!("{} has been missing for {ago}; it was at {}", node.name, node.address);
-        findings.push(warn(
-            "node",
-            found,
-            "`systemctl status imirror` on that machine says why, if the machine is up.",
-        ));
+        let found = format!("{} has been missing for {ago}; its address was {}", node.name, node.address);
+        findings.push(warn("node", found, "If that machine is up, run `systemctl status imirror` on it."));
     }
     for node in status.site.nodes.iter().filter(|node| node.state == "suspect") {
-        let found = format!("{} at {} is a member, and there is no connection with it", node.name, node.address);
-        findings.push(warn("node", found, "Let UDP on its port pass in both directions."));
+        let found = format!("{} at {} belongs to the site but is not connected to this node", node.name, node.address);
+        findings.push(warn("node", found, "Allow UDP on its port in both directions."));
     }
     for (node, reason) in status.others_degraded() {
         findings.push(warn("node", format!("{node}: {reason}"), "Run `imirror doctor` on that machine."));
     }
     if !status.has_others() {
-        let advice = "Type what it prints on this machine. If the two are to stay apart, nothing has to be done.";
+        let advice = "Run the command that it prints on this machine. If the sites are meant to be separate, ignore this warning.";
         findings.extend(status.site.other_sites().into_iter().map(|found| warn("other site", found, advice)));
     }
     if findings.is_empty() {
-        findings.push(ok("running node", "complains of nothing"));
+        findings.push(ok("running node", "reports no problems"));
     }
     findings
 }

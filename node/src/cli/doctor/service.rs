@@ -68,7 +68,7 @@ impl Unit {
         }
         if let Some(found) = forbidden {
             let advice =
-                "Add `ReadWritePaths=` with this folder to the unit (`systemctl edit imirror`), and restart it.";
+                "Add this directory to `ReadWritePaths=` with `systemctl edit imirror`, and restart the service.";
             return Some(fail(what, found, advice));
         }
         let found = format!("the service runs as the user {}, who cannot write to {}", self.user, path.display());
@@ -78,7 +78,7 @@ impl Unit {
 
     fn forbids(&self, path: &Path) -> Option<String> {
         let is_permitted = !self.is_strict || self.writable.iter().any(|folder| path.starts_with(folder));
-        (!is_permitted).then(|| format!("the unit of the service does not permit it to write to {}", path.display()))
+        (!is_permitted).then(|| format!("the systemd unit does not allow the service to write to {}", path.display()))
     }
 }
 
