@@ -1,6 +1,8 @@
-//! Paths that mean something by the metadata of the client alone. Files above a configured repository ([`places_above`]) are looked for above the
-//! one that the client uses. And clients take a repository's metadata from one place and spread its packages over all of its mirrors, also over
-//! those from which no list has come: then the path says which package is meant, and its length and date, or its digest, whether it is.
+//! Resolves paths that can be understood only with the client's metadata.
+//!
+//! A path outside a configured repository ([`places_above`]) is resolved relative to the repository that the client
+//! uses. Clients also download packages from mirrors that they fetched no metadata from. The path then identifies the
+//! package, and its length and date, or its digest, confirm the match.
 
 use std::time::Duration;
 
@@ -14,14 +16,16 @@ use crate::repository::Named;
 use crate::rules::quirks::places_above;
 use crate::telemetry::Outcome;
 
-/// How long the question whether a mirror has the same may take; then the package is fetched.
+/// Timeout for checking whether a mirror has the same package. After it, the package is downloaded.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Between the URL of a repository and the path: a client that leaves a path as it is asks for the same.
+/// Joins a repository's URL and a path outside it, so that the key matches that of a client that does not normalise
+/// paths.
 const ABOVE: &str = "/..";
 
 impl Proxy {
-    /// Returns the name of a path, and where it may be had, if the client uses a configured repository. The path begins with a slash.
+    /// Returns the cache key and upstream URLs for a path outside the configured repository that the client uses.
+    /// `path` must start with a slash.
     pub fn above_repository(&self, client: Caller, path: &str) -> Option<Named> {
         let repos = &self.options.repos;
         let name = self.snapshots.repository_of(client)?;
@@ -31,7 +35,8 @@ impl Proxy {
         (!sources.is_empty()).then_some(Named { key, sources })
     }
 
-    /// Finds the promise that a client's metadata has for a package from an unknown place.
+    /// Returns the content that the client's metadata lists for a package from an unknown mirror, if that is
+    /// unambiguous.
     pub(super) fn meant_by_path(&self, asked: &Asked, wanted: &Wanted) -> Option<Wanted> {
         let is_unknown = wanted.class == Class::Package && wanted.which == Which::Unchanging;
         let client = asked.client.filter(|_| is_unknown && asked.method == Method::GET)?;
@@ -41,7 +46,7 @@ impl Proxy {
         is_clear.then(|| wanted.clone().promised(&promise))
     }
 
-    /// The answer where that package is here and the mirror has the same.
+    /// Serves the cached package `meant` if the requested mirror has the same file.
     pub(super) async fn serve_same(&self, asked: &Asked, wanted: &Wanted, meant: &Wanted) -> Option<Reply> {
         let entry = self.find(&asked.key, meant).await?;
         let fetch = asked.to_fetch(wanted);
@@ -53,7 +58,8 @@ impl Proxy {
         Some(self.stored_reply(asked, entry, blob, Outcome::RefreshUnmodified))
     }
 
-    /// Sees to it that a package which has just been asked for there is found by its content, too.
+    /// Computes the digest of a package in the background once it is downloaded, so that it can also be found by
+    /// digest.
     pub(super) fn name_by_content(&self, url: &Url, meant: &Wanted) {
         let Some(algorithm) = meant.digest().map(Digest::algorithm) else { return };
         let (proxy, key) = (self.clone(), url.key_hash());

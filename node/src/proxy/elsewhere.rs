@@ -1,5 +1,5 @@
-//! Clients that have other servers to ask, and ask them when they are refused, but not before: those of libostree. They are refused as soon as upstream
-//! cannot be reached. A refusal has no body, because they write it in front of what the next server sends.
+//! Fails fast for libostree clients, which try their next server only after an error response. The response has no
+//! body, because these clients would prepend it to the data from the next server.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,13 +10,14 @@ use super::{Content, Reply};
 use crate::content::Url;
 use crate::upstream::Upstreams;
 
-/// For an upstream that nobody has reached within this time another one is better. One second more than it takes to be known as such.
+/// How long to wait before checking whether upstream is down. This is one second longer than it takes to mark a host as
+/// down.
 const PATIENCE: Duration = Duration::from_secs(6);
 
-/// For what is here, while upstream is known to be down.
+/// How long to wait for cached content when upstream is already known to be down.
 const AT_HAND: Duration = Duration::from_millis(500);
 
-/// The answer, or at once the word to ask elsewhere.
+/// Returns the response from `answering`, or an empty 404 if the request fails or upstream is down.
 pub(super) async fn or_elsewhere(upstreams: &Upstreams, url: &Url, answering: impl Future<Output = Reply>) -> Reply {
     let is_down = || upstreams.down(url).is_some();
     let mut answering = pin!(answering);

@@ -1,8 +1,11 @@
-//! A request's way from its first line to the answer. `Proxy::serve` and `Proxy::serve_wanted` have the stages in order:
+//! Turns a client request into a response. `Proxy::serve` and `Proxy::serve_wanted` run these stages in order:
 //!
-//! > name → wanted → is it here? → else fetch it → stream
+//! 1. Classify the URL.
+//! 2. Determine the expected content.
+//! 3. Look the content up in the cache, and fetch it on a miss.
+//! 4. Stream it to the client.
 //!
-//! Knows no connection and no socket: the server brings a request and takes a reply.
+//! Connections and sockets are handled by the server, which passes in a request and sends the response.
 
 mod by_path;
 mod derived;
@@ -49,26 +52,26 @@ use crate::upstream::{OutBody, introduction};
 use elsewhere::or_elsewhere;
 use shortcut::LINES_MAX;
 
-/// A request that has been given a name.
+/// A client request whose target has been resolved to a cache key and upstream URLs.
 #[derive(Clone)]
 pub struct Asked {
     pub method: Method,
-    /// The URL for upstream when it is no package's.
+    /// The upstream URL that is used if the request is not for repository content.
     pub url: Url,
-    /// Its name in the cache.
+    /// The canonical URL under which the content is cached.
     pub key: Url,
     /// All URLs of the same content, in order of preference.
     pub sources: Vec<Url>,
-    /// The client's fields as they came.
+    /// The client's unmodified request headers.
     pub fields: HeaderMap,
-    /// The request line, if it may be remembered.
+    /// The request line, if the request is eligible for the fast path.
     pub line: Option<Line>,
-    /// The client, and its connection.
+    /// Identifies the client and its connection.
     pub client: Option<Caller>,
 }
 
 impl Asked {
-    /// Returns the fetch for a request without a stored object.
+    /// Builds the fetch for this request, assuming that nothing is cached.
     fn to_fetch(&self, wanted: &Wanted) -> Fetch {
         let named = Named { key: self.key.clone(), sources: self.sources.clone() };
         let mut fields = hops::sites_of(&self.fields);
@@ -78,8 +81,8 @@ impl Asked {
         Fetch { fields, trusts_dates, is_for_client: true, ..Fetch::new(named, wanted.clone()) }
     }
 
-    /// The same for an answer that upstream has not confirmed. Nobody knows whether a part of it fits what the client has, unless `If-Range`
-    /// says so: the client gets all of it.
+    /// Returns this request without `Range`, unless it has `If-Range`. This is for content that upstream has not
+    /// revalidated, where a range may not fit the bytes that the client already has.
     fn without_bare_range(&self) -> Self {
         let mut asked = self.clone();
         if !asked.fields.contains_key(IF_RANGE) {
@@ -89,12 +92,12 @@ impl Asked {
     }
 }
 
-/// Answers requests. Cheap to clone.
+/// Handles client requests. Cheap to clone.
 #[derive(Clone)]
 pub struct Proxy {
     pub fetcher: Fetcher,
     pub snapshots: Snapshots,
-    /// By the lines that are remembered.
+    /// The fast path entries, by request line.
     shortcuts: Arc<Cache<Line, Arc<Shortcut>>>,
 }
 
@@ -115,7 +118,7 @@ impl Proxy {
         Self { snapshots: Snapshots::new(fetcher.clone()), fetcher, shortcuts }
     }
 
-    /// The answer to a request, with its body if it has one.
+    /// Handles a request. Errors are converted into error responses.
     pub async fn answer(&self, asked: Asked, body: Option<OutBody>) -> Reply {
         let url = asked.url.clone();
         let has_others = asked.fields.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
@@ -128,10 +131,10 @@ impl Proxy {
         self.check_hops(&asked.fields)?;
         let mut named = classify(&asked.key);
         if !named.class.is_ours() && self.options.generations.on_page(&asked.key).is_some() {
-            // A source archive, which no name tells from other files.
+            // A Python source archive cannot be recognised by its name, only by its link on an index page.
             (named.class, named.family) = (Class::Package, Some(Family::Python));
         }
-        // A request with credentials by-passes store and peers.
+        // A request with credentials bypasses the cache and the peers.
         let personal = asked.fields.keys().any(tells_who_asks);
         let reads = asked.method == Method::GET || asked.method == Method::HEAD;
         match named.class.is_ours() {
@@ -141,7 +144,8 @@ impl Proxy {
         }
     }
 
-    /// A GET or HEAD of what is ours, by what its repository's metadata says of it: by the newest, where upstream contradicts what is known.
+    /// Serves a GET or HEAD for repository content. If upstream contradicts the expected checksum, retries with the
+    /// newest metadata.
     async fn serve(&self, asked: &Asked, named: &Classified) -> Result<Reply, Fault> {
         let (snapshots, url) = (&self.snapshots, &asked.key);
         if !Demand::of(&asked.fields).only_if_cached {
@@ -180,7 +184,8 @@ impl Proxy {
         Ok(reply)
     }
 
-    /// From the store, from a download in progress, else fetched. `epoch` is that of the generations before they were asked.
+    /// Serves the content from the cache or a running download, or else fetches it. `epoch` is the metadata epoch from
+    /// before `wanted` was determined.
     async fn serve_wanted(&self, asked: &Asked, wanted: Wanted, epoch: u64) -> Result<Reply, Fault> {
         let demand = Demand::of(&asked.fields);
         let name = (wanted.class == Class::Package).then(|| called(&asked.key)).flatten().map(Arc::from);
@@ -198,7 +203,7 @@ impl Proxy {
         match (self.decide(&wanted, cached.as_ref().map(|(entry, _)| entry), demand), cached, download) {
             (Reuse::Serve, Some((entry, blob)), _) => Ok(self.stored_reply(asked, entry, blob, Outcome::Hit)),
             (Reuse::NotCached, _, Some(download)) => Ok(self.growing_reply(asked, &download, Outcome::Collapsed)),
-            // Only a peer may have it, or be getting it.
+            // `only-if-cached` rules out upstream, but a peer may have the content or be downloading it.
             (Reuse::NotCached, ..) => match self.fetcher.fetch_only_from_peers(&asked.to_fetch(&wanted)).await {
                 Some(download) => Ok(self.growing_reply(asked, &download, Outcome::PeerHit)),
                 None => Ok(Reply::not_cached(asked)),
@@ -229,7 +234,7 @@ impl Proxy {
         }
     }
 
-    /// The signature of the root that the client has.
+    /// Serves the signature that matches the client's top-level metadata, if the request is for a detached signature.
     async fn serve_signature(&self, asked: &Asked, wanted: &Wanted, demand: Demand) -> Option<Reply> {
         let root = Signature::root_of(&asked.key)?;
         let fetch = asked.to_fetch(wanted);
@@ -238,7 +243,7 @@ impl Proxy {
         Some(self.stored_reply(asked, entry, blob, outcome))
     }
 
-    /// Serves an open object that needs no validation. The next plain request for it is answered by a short cut.
+    /// Serves an already open object that needs no revalidation, and registers it for the fast path.
     fn serve_hot(&self, asked: &Asked, wanted: &Wanted, demand: Demand, epoch: u64) -> Option<Reply> {
         let hot = self.store.lookup_hot(&asked.key.key_hash())?;
         if self.options.keyring(&asked.key).is_some()
@@ -249,26 +254,26 @@ impl Proxy {
         }
         self.store.touch(&hot.entry, self.clock.now());
         let reply = self.stored_reply(asked, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
-        // A URL whose content depends on the client's metadata is looked at for each request.
+        // Skip the fast path for a URL whose content depends on the client's metadata.
         if asked.line.is_some() && !self.options.generations.varies(&asked.key) && !is_above(&asked.key) {
             self.remember(asked, wanted, &hot, &reply, epoch);
         }
         Some(reply)
     }
 
-    /// The download of what is wanted, if one is in progress.
+    /// Returns the running download of the expected content, if any.
     async fn growing(&self, url: &Url, wanted: &Wanted) -> Option<Arc<Download>> {
         let (key, url_key) = (wanted.key(url), url.key_hash());
         let download = self.downloads.join_in_progress(&key).await;
         if download.is_some() || key == url_key {
             return download;
         }
-        // Under this name another generation's content may be on its way.
+        // A download under the URL's key may belong to another generation, so compare the digests.
         let download = self.downloads.join_in_progress(&url_key).await;
         download.filter(|download| download.plan().digest.as_ref() == wanted.digest())
     }
 
-    /// Looks the stored object up. A store that fails counts as empty.
+    /// Looks up and opens the cached object. A cache error counts as a miss.
     async fn cached(&self, asked: &Asked, wanted: &Wanted) -> Cached {
         let entry = self.find_and_link(&asked.key, wanted).await?;
         if !self.snapshots.is_trusted(&asked.key, &entry).await {
@@ -278,7 +283,7 @@ impl Proxy {
         Some((entry, blob))
     }
 
-    /// The client's answer by what has come of a fetch. `cached` is the version that was stored before.
+    /// Builds the response from the outcome of a fetch. `cached` is the version that was cached before the fetch.
     async fn reply_fetched(
         &self,
         asked: &Asked,
@@ -292,7 +297,7 @@ impl Proxy {
         }
         let had = cached.is_some();
         let stored = async |asked: &Asked, cached: Cached, outcome| {
-            // A peer, or a new generation, may have brought it meanwhile.
+            // The fetch may have cached the content from a peer or with a new generation.
             let found = if cached.is_some() { cached } else { self.cached(asked, wanted).await };
             match found {
                 Some((entry, blob)) => Ok(self.stored_reply(asked, entry, blob, outcome)),
@@ -320,7 +325,7 @@ impl Proxy {
             }
             Fetched::Small(answer) => Ok(self.small_reply(asked, &answer)),
             Fetched::Unshared(answer, _) => {
-                // An answer to somebody else's request for a part, or to one for all where this client wants a part, is of no use.
+                // The response can be used only if it has the whole content and this client did not request a range.
                 let answer = answer.lock().take().filter(|answer| answer.status != StatusCode::PARTIAL_CONTENT);
                 let reply = match answer.filter(|_| !asked.fields.contains_key(RANGE)) {
                     Some(answer) => self.unstored_reply(asked, wanted, *answer),
@@ -354,7 +359,7 @@ impl Proxy {
         actual.is_some_and(|actual| actual.algorithm() == expected.algorithm() && actual != expected)
     }
 
-    /// A client that gets a root will ask for what that one names.
+    /// Records the top-level metadata that a client receives, because its next requests will refer to that version.
     fn note_handed_out(&self, asked: &Asked, status: StatusCode, root: Handing<'_>) {
         if asked.method == Method::GET && (status.is_success() || status == StatusCode::NOT_MODIFIED) {
             self.snapshots.note_handed_out(asked.client, &asked.key, root);
@@ -366,10 +371,10 @@ impl Proxy {
         Reply::fault(fault, what.as_str(), &self.options.name)
     }
 
-    /// Refuses what goes in a circle.
+    /// Checks the request headers for a forwarding loop.
     ///
     /// # Errors
-    /// `ForwardingLoop`.
+    /// Returns `ForwardingLoop` if the request is in a loop.
     pub fn check_hops(&self, fields: &HeaderMap) -> Result<(), Fault> {
         self.hops.check(fields, |name| self.site.has_other_named(name))
     }

@@ -1,5 +1,4 @@
-//! For operators: how a request would be answered, without making it; and purges, also those that a client's method causes which has changed
-//! content upstream. A purge takes all names of a content, at all nodes.
+//! Explains how a request would be served, and purges content. A purge removes all keys of the content on all nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use crate::store::Entry;
 use crate::telemetry::status::Purged;
 
 impl Proxy {
-    /// Describes the answer that a request for this key would get, with the stored entry.
+    /// Returns the expected content for `key`, its cached entry, and a description of how a request would be served.
     pub async fn explain(&self, key: &Url) -> (Wanted, Option<Arc<Entry>>, &'static str) {
         let named = classify(key);
         let mut wanted = named.wanted();
@@ -46,8 +45,8 @@ impl Proxy {
         (wanted, entry, would)
     }
 
-    /// Could a request for this be answered without upstream: from the store, a download in progress, or a peer that says that it has
-    /// it? Peers are not asked: what they have is known but for one of some thousands.
+    /// Returns whether `key` could be served without upstream: from the cache, a running download or a peer. Peers are
+    /// looked up in the catalogue without being contacted, which is wrong about once in a few thousand lookups.
     pub async fn has(&self, key: &Url) -> bool {
         let classified = classify(key);
         if !classified.class.is_ours() {
@@ -65,10 +64,10 @@ impl Proxy {
             || may_come_from_peers && keys.iter().any(|key| !self.site.plan(key).sources.is_empty())
     }
 
-    /// Forgets a URL, or all that begin with it, at all live nodes.
+    /// Purges a URL on all nodes that are up. With `below`, purges all URLs that start with it.
     ///
     /// # Errors
-    /// It is no URL, or too long; the store fails.
+    /// Fails if the URL is invalid or too long, or if the cache cannot be updated.
     pub async fn purge(&self, url: &str, below: bool) -> Result<Purged, Fault> {
         let what = if below {
             all_below(&self.options.repos, url)?
@@ -98,13 +97,14 @@ impl Proxy {
     }
 }
 
-/// By whichever mirror a repository is named, its content has the repository's keys.
+/// Builds a purge by prefix. The URL of any mirror of a configured repository is mapped to that repository's cache
+/// keys.
 fn all_below(repos: &Configured, url: &str) -> Result<What, Fault> {
     let bad = |why: &str| Fault::bad_request(format!("{url}: {why}"));
     let folder = Url::parse(&format!("{}/", url.trim_end_matches('/'))).map_err(|e| bad(&e.to_string()))?;
     let named = repos.resolve(&folder);
     let is_configured = named.sources[0] != named.key;
-    // Of a host alone nobody means those whose names begin alike.
+    // A bare host name keeps its trailing slash, so that it does not match longer host names.
     let prefix = if is_configured || folder.path() == "/" { named.key.to_string() } else { url.to_owned() };
     let what = What::Below(FewBytes::of(prefix.as_bytes()));
     if prefix.len() > BELOW_MAX || !what.is_sensible() {

@@ -1,4 +1,4 @@
-//! Forwards requests that are not cached, as any proxy would: method, fields, body and status untouched.
+//! Forwards uncached requests like an ordinary proxy, preserving the method, end-to-end headers, body and status.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::rules::packages::is_web_page;
 use crate::telemetry::Outcome;
 use crate::upstream::{Answer, OutBody, Patience, Request};
 
-/// How long what only passes through may say nothing, before its head and within its body: as with other proxies.
+/// Timeout for the headers of a pass-through response and for stalls in its body, similar to that of other proxies.
 const PASSED_PATIENCE: Duration = Duration::from_secs(60);
 
 impl Proxy {
@@ -27,7 +27,7 @@ impl Proxy {
             return Ok(reply);
         }
         let mut fields = asked.fields;
-        // It changes the method behind the back of every cache and filter on the way.
+        // This header would change the method without caches or filters noticing.
         fields.remove("x-http-method-override");
         if asked.method == Method::OPTIONS
             && let Some(left) = max_forwards(&fields)
@@ -40,7 +40,8 @@ impl Proxy {
         Ok(self.passed_reply(self.upstreams.send(request).await?))
     }
 
-    /// Asks for this client alone: content that cannot be shared, and HEAD of a file that is not stored.
+    /// Sends an unshared upstream request for this client. It is used for unshareable content and for a HEAD request
+    /// for an uncached file.
     pub(crate) fn pass_own<'a>(&'a self, asked: &'a Asked, wanted: &'a Wanted) -> BoxFuture<'a, Result<Reply, Fault>> {
         async move {
             let is_condition = |name: &HeaderName| name.as_str().starts_with("if-") || *name == RANGE;
@@ -88,12 +89,13 @@ impl Proxy {
     }
 }
 
-/// How many more proxies a request may pass through (RFC 9110 7.6.2).
+/// Returns how many more proxies the request may pass through (RFC 9110, section 7.6.2).
 fn max_forwards(fields: &HeaderMap) -> Option<u64> {
     fields.get(MAX_FORWARDS)?.to_str().ok()?.parse().ok()
 }
 
-/// Requests that end at this proxy (RFC 9110 7.6.2), and those that only caches understand.
+/// Responds to requests that must not be forwarded: OPTIONS at its last hop (RFC 9110, section 7.6.2), TRACE, and cache
+/// management methods.
 fn answer_here(asked: &Asked) -> Option<Reply> {
     let last_hop = max_forwards(&asked.fields) == Some(0);
     match asked.method.as_str() {

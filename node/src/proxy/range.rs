@@ -1,26 +1,26 @@
-//! `Range` (RFC 9110 14): which bytes of a content a request wants, and the steps in which its answer has them: ranges of the content, and the texts
-//! between several of them (`multipart/byteranges`).
+//! Parses the `Range` header (RFC 9110, section 14) and describes a response body as a sequence of content ranges and
+//! `multipart/byteranges` delimiters.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
 
-/// More ranges than this in one request are not honoured.
+/// A request with more ranges than this gets the whole content.
 const RANGES_MAX: usize = 256;
 
-/// The meaning of a `Range` field for a content of a known length.
+/// The ranges that a `Range` header selects from content of a known length.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ranges {
-    /// No range, or one that is to be ignored.
+    /// Send the whole content, because the header is absent or must be ignored.
     Whole,
     One(Range<u64>),
     Several(Vec<Range<u64>>),
-    /// 416
+    /// All ranges lie outside the content, so the response is 416.
     Unsatisfiable,
 }
 
-/// Reads a `Range` field.
+/// Parses a `Range` header for content of `length` bytes.
 pub fn parse(field: &str, length: u64) -> Ranges {
     let Some(set) = field.trim().strip_prefix("bytes=") else { return Ranges::Whole };
     let mut ranges = Vec::new();
@@ -37,7 +37,7 @@ pub fn parse(field: &str, length: u64) -> Ranges {
         return Ranges::Whole;
     }
     ranges.retain(|range| !range.is_empty());
-    // Ranges that overlap would send a byte more than once: a way to make much of little (RFC 9110 17.15).
+    // Ignore overlapping ranges, which could be used for an amplification attack (RFC 9110, section 17.15).
     let mut sorted = ranges.clone();
     sorted.sort_by_key(|range| range.start);
     if sorted.windows(2).any(|pair| pair[1].start < pair[0].end) {
@@ -50,7 +50,7 @@ pub fn parse(field: &str, length: u64) -> Ranges {
     }
 }
 
-/// One range, empty when it begins behind the end; `None` when it is malformed.
+/// Parses one range. Returns an empty range if it starts beyond the content, and `None` if it is malformed.
 fn spec_range(spec: &str, length: u64) -> Option<Range<u64>> {
     let (first, last) = spec.split_once('-')?;
     let number = |text: &str| {
@@ -66,8 +66,11 @@ fn spec_range(spec: &str, length: u64) -> Option<Range<u64>> {
     Some(first.min(length)..end.min(length))
 }
 
-/// A `multipart/byteranges` body with its content type. Parts in the form that zchunk's parser wants: a boundary of letters and digits, numeric totals.
-/// `None` when they would be longer than the content itself, which is then the better answer (RFC 9110 14.2, 17.15).
+/// Returns the content type and segments of a `multipart/byteranges` body. The boundary is alphanumeric and the totals
+/// are numeric, as zchunk's parser requires.
+///
+/// Returns `None` if the body would be longer than the whole content, which should then be sent instead (RFC 9110,
+/// sections 14.2 and 17.15).
 pub fn multipart(
     ranges: &[Range<u64>],
     total: u64,
@@ -90,17 +93,17 @@ pub fn multipart(
     Some((format!("multipart/byteranges; boundary={boundary}"), segments))
 }
 
-/// One step of an answer's body.
+/// A part of a response body: literal text or a range of the content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Segment {
     Text(Bytes),
     Data(Range<u64>),
 }
 
-/// The steps still to be taken.
+/// The parts of a response body that remain to be sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Segments {
-    /// The range being sent; an end of `u64::MAX` is wherever the content ends.
+    /// The range being sent. An end of `u64::MAX` means the end of the content.
     current: Range<u64>,
     rest: VecDeque<Segment>,
 }
@@ -110,7 +113,7 @@ impl Segments {
         Self { current: range, rest: VecDeque::new() }
     }
 
-    /// All of a content, whose length may not be known yet.
+    /// Selects the whole content, whose length may not be known yet.
     pub fn whole(length: Option<u64>) -> Self {
         Self::range(0..length.unwrap_or(u64::MAX))
     }
@@ -119,7 +122,7 @@ impl Segments {
         Self { current: 0..0, rest: segments.into_iter().collect() }
     }
 
-    /// Takes the text that comes next, if a text does.
+    /// Removes and returns the next segment if it is literal text.
     pub fn text(&mut self) -> Option<Bytes> {
         if !self.current.is_empty() {
             return None;
@@ -133,7 +136,7 @@ impl Segments {
         }
     }
 
-    /// The range that comes next, at most `most` bytes of it; `None` at the end.
+    /// Returns up to `most` bytes of the next range, or `None` if text comes next or the body is complete.
     pub fn data(&mut self, most: u64) -> Option<Range<u64>> {
         while self.current.is_empty() {
             match self.rest.pop_front()? {
@@ -147,17 +150,17 @@ impl Segments {
         Some(self.current.start..self.current.end.min(self.current.start.saturating_add(most)))
     }
 
-    /// `sent` bytes of the range that comes next have been sent.
+    /// Records that `sent` bytes of the current range have been sent.
     pub fn advance(&mut self, sent: u64) {
         self.current.start = self.current.start.saturating_add(sent).min(self.current.end);
     }
 
-    /// Does it end wherever the content ends?
+    /// Returns whether the current range extends to the end of content of unknown length.
     pub fn open_ended(&self) -> bool {
         self.current.end == u64::MAX
     }
 
-    /// Bytes still to be sent, if that is known.
+    /// Returns the number of bytes that remain to be sent, if it is known.
     pub fn remaining(&self) -> Option<u64> {
         let rest = self.rest.iter().map(|segment| match segment {
             Segment::Text(text) => text.len() as u64,

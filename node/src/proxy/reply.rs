@@ -1,4 +1,4 @@
-//! Replies: what goes back to the client, before the server turns it into bytes on a connection.
+//! Responses to clients, before the server serialises them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,30 +24,31 @@ use crate::upstream::AnswerBody;
 /// `Cache-Status` (RFC 9211).
 pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
-/// `Proxy-Status` (RFC 9209). It says why a request failed to programs that show no body of an error, such as wget.
+/// `Proxy-Status` (RFC 9209). It carries the reason for a failure to programs that do not show error bodies, such as
+/// wget.
 const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 
-/// Characters of its `details`: some clients have a small buffer for a field.
+/// Maximum number of characters in the `details` of `Proxy-Status`. Some clients have a small header buffer.
 const DETAILS_MAX: usize = 300;
 
-/// An answer for a client.
+/// A response to a client.
 pub struct Reply {
     pub status: StatusCode,
     pub fields: HeaderMap,
     pub content: Content,
     pub outcome: Outcome,
-    /// The origin of the bytes, in the access log's words (`HIER_DIRECT/192.0.2.1`); nothing when from here.
+    /// The source of the bytes in access log notation (`HIER_DIRECT/192.0.2.1`), or `None` if it is this node.
     pub from: Option<String>,
 }
 
-/// The source of an answer's bytes.
+/// The body of a response.
 pub enum Content {
     Empty,
     Text(Bytes),
     Stored(Stored, Segments),
     Growing(Box<Reader>, Segments),
     Passed(Box<AnswerBody>),
-    /// Texts of the node itself, as they come.
+    /// A stream of text that the node itself generates.
     Live(BoxStream<'static, Bytes>),
 }
 
@@ -58,7 +59,7 @@ pub struct Stored {
 }
 
 impl Reply {
-    /// A short plain text.
+    /// Creates a short plain text response.
     pub fn text(status: StatusCode, text: impl Into<Bytes>, outcome: Outcome) -> Self {
         let mut fields = HeaderMap::new();
         fields.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
@@ -70,7 +71,8 @@ impl Reply {
         Self::text(StatusCode::GATEWAY_TIMEOUT, text, Outcome::Miss)
     }
 
-    /// The answer to a request that failed: what, which upstream, why.
+    /// Creates the error response for a failed request. `what` is the requested resource and `name` is this node's
+    /// name.
     pub fn fault(fault: &Fault, what: &str, name: &str) -> Self {
         let status = fault.http_status();
         let first = fault.headline().or(status.canonical_reason()).unwrap_or("Error");
@@ -87,8 +89,8 @@ impl Reply {
         reply
     }
 
-    /// This answer, or in place of an error a redirect to `url` at its own server, which may give the client what it refuses the node.
-    /// That a file is not there is no such error.
+    /// Replaces an error other than 404 or 410 with a redirect to `url`, because the server may give the client what it
+    /// refuses the node.
     pub fn or_to_server(self, url: &Url) -> Self {
         let is_error = self.status.is_client_error() || self.status.is_server_error();
         let is_final = matches!(self.status, StatusCode::NOT_FOUND | StatusCode::GONE);
@@ -101,18 +103,19 @@ impl Reply {
     }
 }
 
-/// Returns the field's value with these words, as far as a string may have them unescaped (RFC 8941 3.3.3).
+/// Builds a `Proxy-Status` value. Characters that a string cannot contain unescaped become spaces (RFC 8941, section
+/// 3.3.3).
 fn proxy_status(details: &str) -> Option<HeaderValue> {
     let plain = |c: char| if matches!(c, ' '..='~') && !matches!(c, '"' | '\\') { c } else { ' ' };
     let details: String = details.chars().take(DETAILS_MAX).map(plain).collect();
     HeaderValue::try_from(format!("imirror; details=\"{details}\"")).ok()
 }
 
-/// The fields that a stored head and a selection make.
+/// Builds the response headers from the stored ones.
 pub(super) fn content_fields(head: &Head, via: &HeaderValue, age: Option<u64>, cache_status: HeaderValue) -> HeaderMap {
     let mut fields = HeaderMap::with_capacity(head.fields.len() + 6);
     fields.extend(head.fields.clone());
-    // The server dates each answer; `Age` says how old the content is.
+    // The server adds a current `Date`, and `Age` tells how old the content is.
     fields.remove(DATE);
     append_via(&mut fields, via);
     if has_several_tags(&fields)
@@ -122,7 +125,8 @@ pub(super) fn content_fields(head: &Head, via: &HeaderValue, age: Option<u64>, c
     }
     if let Some(age) = age {
         fields.insert(AGE, age.into());
-        // `Expires` counts from the date (RFC 9111 4.2.1): with a new one the next cache would take the age off twice.
+        // `Expires` is relative to `Date` (RFC 9111, section 4.2.1). With a current date, a downstream cache would
+        // subtract the age twice.
         if fields.contains_key(EXPIRES)
             && let Ok(date) = HeaderValue::try_from(HttpDate::before(Duration::from_secs(age)))
         {
@@ -146,7 +150,8 @@ pub(super) fn set_length(fields: &mut HeaderMap, length: Option<u64>) {
 mod tests {
     use super::*;
 
-    /// RFC 9111 4.2.1 and 4.2.3: the next cache compares `Expires` with the date, and adds the age itself.
+    /// A downstream cache compares `Expires` with `Date` and accounts for the age itself (RFC 9111, sections 4.2.1 and
+    /// 4.2.3).
     #[test]
     fn what_says_when_it_ends_says_when_that_was_said() {
         let dated = |name: &'static str, age| {

@@ -1,4 +1,4 @@
-//! A stored object that turns out to be damaged while it is being sent: the same version from elsewhere.
+//! Recovers from a cached object that turns out to be damaged while it is being sent.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use crate::rules::version::Comparison;
 use crate::store::Entry;
 
 impl Proxy {
-    /// A stored object was found damaged while it was being sent: the same version from upstream.
+    /// Drops a damaged object and returns a reader for a new download of the same version.
     ///
     /// # Errors
-    /// Upstream cannot be reached, or has another version now.
+    /// Fails if the content cannot be downloaded again or has changed upstream.
     pub async fn rescue(&self, entry: &Arc<Entry>) -> Result<Reader, Fault> {
         self.store.drop_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
         let reader = match self.downloads.join(&entry.key) {

@@ -19,11 +19,11 @@ use crate::snapshots::Handing;
 use crate::store::{Blob, Entry, Head};
 use crate::telemetry::{Hierarchy, Outcome};
 
-/// The selected part, and its head.
+/// The status, headers and body segments that were selected for a request.
 struct Selected {
     status: StatusCode,
     fields: HeaderMap,
-    /// Nothing for an answer without a body.
+    /// `None` if the response has no body.
     segments: Option<Segments>,
 }
 
@@ -40,7 +40,7 @@ impl Proxy {
         let now = self.clock.now();
         let age = rules::current_age(&entry.head.fields, entry.confirmed_at(), now).as_secs();
         let mut fields = content_fields(&entry.head, &self.hops.via, Some(age), self.hops.cache_status(outcome));
-        // Of what is not ours a 304 has brought the date up to date with the rest of the head.
+        // For content cached under RFC 9111, keep the stored `Date`, which each 304 updates.
         if let Some(date) = entry.head.fields.get(DATE).filter(|_| !entry.class.is_ours()) {
             fields.insert(DATE, date.clone());
         }
@@ -51,7 +51,7 @@ impl Proxy {
 
     pub(super) fn growing_reply(&self, asked: &Asked, download: &Arc<Download>, outcome: Outcome) -> Reply {
         let head = &download.plan().head;
-        // A later reader gets it older than it came.
+        // Add the time since the download started to upstream's `Age`.
         let age = || rules::current_age(&head.fields, download.started, self.clock.now()).as_secs();
         let age = head.fields.contains_key(AGE).then(age);
         let cache_status = match download.peer().map(|peer| self.site.name_of(peer)) {
@@ -65,7 +65,8 @@ impl Proxy {
         let selected = select(asked, head, download.total(), fields);
         self.note_handed_out(asked, selected.status, Handing::Growing(download));
         if selected.segments.is_none() && download.plan().class != Class::Package {
-            // The next reader would join an abandoned download, and get that version, however old it is by then.
+            // Keep the download running. Otherwise the next reader could join a paused download and get an outdated
+            // version.
             let (download, reader) = (download.clone(), download.reader());
             tasks::spawn("read to the end", async move {
                 download.completed().await;
@@ -76,9 +77,10 @@ impl Proxy {
         selected.into_reply(outcome, Some(download.source()), |segments| Content::Growing(reader, segments))
     }
 
-    /// HEAD of what is not stored here: answered by what a peer, or upstream, says of it. No content is moved for it.
+    /// Serves a HEAD request for an uncached file from a peer's or upstream's headers, without transferring the body.
     pub(super) async fn head(&self, asked: &Asked, wanted: &Wanted, demand: Demand) -> Result<Reply, Fault> {
-        // As for the content: what has to be signed comes from no peer, a package does not change under its name.
+        // As for GET, metadata that must be verified never comes from a peer, and a peer's immutable content counts as
+        // current.
         let may_be_told = self.options.keyring(&asked.key).is_none();
         let is_current = !wanted.may_change() && !demand.revalidate;
         if may_be_told
@@ -91,11 +93,11 @@ impl Proxy {
         if passed.is_ok() || !may_be_told || is_current {
             return passed;
         }
-        // Upstream cannot say whether it is still so: what was so has to do.
+        // Upstream is unavailable, so fall back to a peer's possibly stale headers.
         self.head_from_site(asked, wanted, Outcome::Stale).await.map_or(passed, Ok)
     }
 
-    /// The answer to a HEAD by what a peer says.
+    /// Builds the response to a HEAD request from a peer's offer.
     async fn head_from_site(&self, asked: &Asked, wanted: &Wanted, outcome: Outcome) -> Option<Reply> {
         let (peer, offer) = self.fetcher.head_from_peers(&asked.to_fetch(wanted)).await?;
         let peer = self.site.name_of(peer);
@@ -107,7 +109,8 @@ impl Proxy {
     }
 }
 
-/// Conditions and ranges of the client, for a content of which the length may not be known yet.
+/// Applies the client's conditions and ranges. `total` is `None` if the length is not known yet, in which case ranges
+/// are ignored.
 fn select(asked: &Asked, head: &Head, total: Option<u64>, mut fields: HeaderMap) -> Selected {
     match conditional::evaluate(&asked.method, &asked.fields, head.status, &head.fields) {
         Condition::Full => {}
@@ -120,7 +123,7 @@ fn select(asked: &Asked, head: &Head, total: Option<u64>, mut fields: HeaderMap)
             return Selected { status: StatusCode::PRECONDITION_FAILED, fields, segments: None };
         }
     }
-    // Ranges are of GET alone, and of a content, not of what is said instead of one (RFC 9110 14.2).
+    // Ranges apply only to a GET whose response would otherwise be 200 (RFC 9110, section 14.2).
     let ranges = asked.method == Method::GET && head.status == StatusCode::OK;
     let range = asked.fields.get(RANGE).and_then(|v| v.to_str().ok()).filter(|_| ranges);
     let wanted = match (range, total) {
@@ -130,12 +133,12 @@ fn select(asked: &Asked, head: &Head, total: Option<u64>, mut fields: HeaderMap)
         _ => range::Ranges::Whole,
     };
     if wanted != range::Ranges::Whole {
-        // A server may have said something of the kind of the whole.
+        // Upstream may have sent a `Content-Range` for the whole content.
         fields.remove(CONTENT_RANGE);
     }
     let known_total = total.unwrap_or_default();
     let whole = |fields: &mut HeaderMap| {
-        // RFC 9110 8.6
+        // A 204 response must not have a `Content-Length` (RFC 9110, section 8.6).
         set_length(fields, total.filter(|_| head.status != StatusCode::NO_CONTENT));
         (head.status, Segments::whole(total))
     };
@@ -151,7 +154,7 @@ fn select(asked: &Asked, head: &Head, total: Option<u64>, mut fields: HeaderMap)
             let kind = fields.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
             match range::multipart(&ranges, known_total, kind.as_deref(), asked.key.as_str().as_bytes()) {
                 Some((kind, parts)) => {
-                    // In place of the object's own, which each part has.
+                    // The object's own content type moves into the headers of each part.
                     if let Ok(value) = HeaderValue::try_from(kind) {
                         fields.insert(CONTENT_TYPE, value);
                     }

@@ -1,5 +1,5 @@
-//! The shared HTTP cache for `other = "rfc9111"`: content that is no package's, kept as any shared cache may. The rules stand in `rules`;
-//! here they are held against what is stored and what is being downloaded.
+//! The shared HTTP cache for non-repository content, which `other = "rfc9111"` enables. It applies the decisions in
+//! `rules` to cached objects and running downloads.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::store::Entry;
 use crate::telemetry::Outcome;
 use crate::upstream::{OutBody, resolve, strip_hop_by_hop};
 
-/// So often is looked what has come of others' fetches before a request asks for itself.
+/// Maximum number of cache lookups and shared fetches before a request is passed through.
 const LOOKS_MAX: usize = 3;
 
 impl Proxy {
@@ -42,7 +42,7 @@ impl Proxy {
                 (Reuse::Serve, Some((entry, blob)), _) => {
                     return Ok(self.stored_reply(&asked, entry, blob, Outcome::Hit));
                 }
-                // It is newer than the stored answer.
+                // A running download is newer than the cached response.
                 (_, _, Some(download)) if is_fresh(download) => {
                     return Ok(self.growing_reply(&asked, download, Outcome::Collapsed));
                 }
@@ -60,7 +60,7 @@ impl Proxy {
                 let reply = self.pass(asked, None).await?;
                 let total = reply.fields.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok());
                 let theirs = Version { fields: &reply.fields, total, digest: None };
-                // An answer that contradicts what is stored makes that useless (RFC 9111 4.3.5).
+                // A HEAD response that contradicts the cached one invalidates it (RFC 9111, section 4.3.5).
                 if let Some((entry, _)) = cached
                     && reply.status == StatusCode::OK
                     && entry.version().is_contradicted_by(theirs, true)
@@ -69,7 +69,8 @@ impl Proxy {
                 }
                 return Ok(reply);
             }
-            // It has to be a GET that may be asked for all. A download that does not suit is in progress: a second one beside it would not be kept.
+            // Pass the request through if it cannot be shared. Do the same while an unsuitable download is running,
+            // because a second one could not be cached.
             let wanted = cached.is_some() || !rules::wants_less(&asked.fields);
             let may_fetch = !fetch.sources.is_empty() && wanted && !Directives::of(&asked.fields).has("no-store");
             if !may_fetch || download.is_some() {
@@ -82,7 +83,7 @@ impl Proxy {
         self.pass(asked, None).await
     }
 
-    /// The stored answer for an ordinary request, and whether it would be used.
+    /// Returns the cached entry for an unconditional request for `url`, and whether it could be reused.
     pub(super) async fn reuse(&self, url: &Url) -> (Option<Arc<Entry>>, Reuse) {
         let mut fetch = Fetch::new(Named { key: url.clone(), sources: Vec::new() }, classify(url).wanted());
         let entry = self.look_for(&mut fetch).await.0.map(|(entry, _)| entry);
@@ -90,7 +91,8 @@ impl Proxy {
         (entry, reuse)
     }
 
-    /// Looks for the stored and the growing answer to a request, and completes its fetch by them.
+    /// Looks up the cached response and the running download for a request, and updates `fetch` with the variant's key
+    /// and entry.
     async fn look_for(&self, fetch: &mut Fetch) -> (Cached, Option<Arc<Download>>) {
         fetch.key = fetch.url.key_hash();
         let mut download = self.downloads.join_in_progress(&fetch.key).await;
@@ -110,7 +112,7 @@ impl Proxy {
         (cached, download)
     }
 
-    /// Asks upstream, and returns the client's answer; nothing when it has to look again.
+    /// Runs a shared fetch and builds the response. Returns `None` if the caller must repeat the cache lookup.
     async fn fetch_for_all(&self, asked: &Asked, fetch: &mut Fetch, cached: Cached) -> Result<Option<Reply>, Fault> {
         let own = match &fetch.caching {
             Caching::Rfc9111(other) => other.own_fields.clone(),
@@ -132,21 +134,21 @@ impl Proxy {
         match &fetched {
             Fetched::Completed => return Ok(None),
             Fetched::Confirmed => {
-                // Its head is another now.
+                // Look the entry up again, because revalidation has updated its headers.
                 cached = self.look_for(fetch).await.0;
                 if cached.is_none() {
                     return Ok(None);
                 }
             }
             Fetched::Download(download) if has_joined => {
-                // By now it is known by which fields the answer varies.
+                // The `Vary` header is known now, so check that the download is this client's variant.
                 self.look_for(fetch).await;
                 if fetch.key != download.key() || !suits(asked, &download.plan().head.fields) {
                     return Ok(None);
                 }
             }
             Fetched::Unshared(answer, _) => {
-                // It was asked for without the client's conditions. Those that forbid an answer are for upstream to judge.
+                // The fetch omitted the client's conditions, so let upstream evaluate any that could fail with 412.
                 let demanding = [IF_MATCH, IF_UNMODIFIED_SINCE].iter().any(|name| asked.fields.contains_key(name));
                 let answer = if has_joined || demanding { None } else { answer.lock().take() };
                 return Ok(Some(match answer {
@@ -161,7 +163,8 @@ impl Proxy {
         Ok(Some(with_own(reply, own)))
     }
 
-    /// Any method, passed on; one that changes something takes what it changes out of the store (RFC 9111 4.4).
+    /// Passes a request through. A successful unsafe method invalidates the affected cache entries (RFC 9111, section
+    /// 4.4).
     pub(super) async fn pass_and_invalidate(&self, asked: Asked, body: Option<OutBody>) -> Result<Reply, Fault> {
         let (method, url, key) = (asked.method.clone(), asked.url.clone(), asked.key.clone());
         let reply = self.pass(asked, body).await?;
@@ -173,8 +176,8 @@ impl Proxy {
             if !classify(&url).class.is_ours() {
                 self.fetcher.forget_shared(&url).await;
             } else if let Ok(what) = self.names_of(&url).await {
-                // It goes like what upstream has no more, since who may send such a method is not asked here: what a repository still names is right
-                // by its digest.
+                // Any client can send such a request, so treat it as an upstream deletion rather than a purge. Files
+                // that a repository still lists are kept, because their digests prove them correct.
                 self.fetcher.forget_in_site(what).await;
             }
         }
@@ -182,7 +185,7 @@ impl Proxy {
     }
 }
 
-/// The fetch for a request. It has no source if an answer to the request's fields may not be for others, too.
+/// Builds the fetch for a request. It has no sources if the request headers make the response unshareable.
 fn to_fetch(asked: &Asked) -> Fetch {
     let mut fields = asked.fields.clone();
     strip_hop_by_hop(&mut fields);
@@ -196,7 +199,8 @@ fn to_fetch(asked: &Asked) -> Fetch {
     fetch
 }
 
-/// The answer for the one who asked, with what came for nobody else. The server dates it, and `Via` is written already.
+/// Adds the response headers that are meant only for this client. `Date` and `Via` are skipped, because the node sets
+/// them.
 fn with_own(mut reply: Reply, mut own: HeaderMap) -> Reply {
     own.remove(DATE);
     own.remove(VIA);
@@ -229,7 +233,7 @@ mod tests {
         let mut fetch = to_fetch(&asked);
         let (cached, _) = proxy.look_for(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
-        // Somebody else's fetch has ended meanwhile.
+        // Simulate another request revalidating the entry after the lookup.
         proxy.store.confirm(&cached.as_ref().unwrap().0, None);
         assert!(matches!(proxy.fetcher.fetch(fetch).await, (Fetched::Completed, false)));
     }

@@ -1,8 +1,7 @@
-//! The short cut for what most requests are: a GET without conditions of something that is hot and fresh.
+//! The fast path for the most common request: an unconditional GET of an open, fresh object.
 //!
-//! The result of the long way for a request line (its URL, key and class, and the head of the answer) is remembered
-//! under that very line. The decision tree is asked all the same; the short cut only saves working out again what cannot
-//! have changed as long as the store holds the very same entry. Whatever is not plain goes the long way.
+//! The URL, key, class and response headers from the normal path are cached by request line. Freshness is still checked
+//! on every request. The fast path skips only work whose result cannot change while the cache holds the same entry.
 
 use std::hash::{self, Hash};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,28 +23,29 @@ use crate::rules::{self, Reuse};
 use crate::store::Hot;
 use crate::telemetry::Outcome;
 
-/// Request lines remembered; each takes about a kilobyte.
+/// Maximum number of fast path entries. Each uses about a kilobyte.
 pub(super) const LINES_MAX: usize = 8192;
 
-/// Longer lines go the long way.
+/// Request targets longer than this many bytes take the normal path.
 const LINE_LEN_MAX: usize = 1024;
 
-/// A request line of a plain GET: the authority and the path with its query.
+/// The key of a fast path entry: the authority, path and query of a plain GET.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
     form: Form,
     /// Length of the authority in `text`.
     authority: usize,
-    /// Both, one after the other: that is one place in memory to look at.
+    /// The authority followed by the path, in one allocation to reduce CPU cache misses.
     text: Box<str>,
 }
 
-/// The form of a request target, which says whose the authority is.
+/// The form of a request target, which determines where the authority comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Form {
     Http,
     Https,
-    /// A path at the node, or at another server whose requests a firewall has sent here. Those name it in `Host`, and no port.
+    /// A bare path, either for the node or for a server whose traffic a firewall redirects here. Redirected requests
+    /// name that server in `Host`, with the default port.
     Origin,
 }
 
@@ -62,7 +62,7 @@ impl Line {
     }
 }
 
-/// The same, borrowed from a request.
+/// A `Line` that borrows from a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LineRef<'a> {
     form: Form,
@@ -71,7 +71,8 @@ pub struct LineRef<'a> {
 }
 
 impl<'a> LineRef<'a> {
-    /// Nothing when the request is not plain: another method, or a field that could change the answer.
+    /// Returns the key for a parsed request, or `None` if it is not a GET or has a header that could affect the
+    /// response.
     pub fn of(method: &Method, uri: &'a Uri, fields: &'a HeaderMap) -> Option<Self> {
         let host = plain_host(fields.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))?;
         let (form, authority) = match (uri.scheme_str(), uri.authority()) {
@@ -85,8 +86,8 @@ impl<'a> LineRef<'a> {
         (short && method == Method::GET).then_some(Self { form, authority, path })
     }
 
-    /// The same of a request target as it came, before anybody has looked whether it is one: what is found by it was remembered
-    /// of a request with this very target, which had been looked at.
+    /// Like `of`, but for a raw request target that has not been validated. This is safe because it can only match an
+    /// entry that was created for an identical, validated target.
     pub fn read(method: &str, target: &'a str, fields: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<Self> {
         let (form, rest) = match (target.strip_prefix("http://"), target.strip_prefix("https://")) {
             (Some(rest), _) => (Form::Http, rest),
@@ -109,7 +110,7 @@ impl<'a> LineRef<'a> {
     }
 }
 
-/// The host, if no other field of the request can change the answer.
+/// Returns the `Host` header, provided that no other request header can affect the response.
 fn plain_host<'a>(fields: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<&'a str> {
     let mut host = None;
     let plain = fields.into_iter().all(|(name, value)| {
@@ -125,7 +126,7 @@ fn plain_host<'a>(fields: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Opti
     std::str::from_utf8(host.filter(|_| plain)?).ok()
 }
 
-/// A host without its port, if that may be 80; nothing of any other.
+/// Returns the host name if the port is 80 or absent, and otherwise an empty string.
 fn at_port_80(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((host, "80")) => host,
@@ -140,40 +141,40 @@ impl Equivalent<Line> for LineRef<'_> {
     }
 }
 
-/// The record of one line.
+/// The fast path entry for one request line.
 #[derive(Debug)]
 pub struct Shortcut {
-    /// Its URL in the access log.
+    /// The URL to write to the access log.
     pub url: Url,
     pub class: Class,
     hot: Weak<Hot>,
-    /// Counts how often it is asked for.
+    /// Counts the requests for this content.
     tally: Arc<Tally>,
-    /// When what repositories say was looked at.
+    /// The metadata epoch in which the entry was created. The entry is invalid in any other epoch.
     epoch: u64,
-    /// Its answer, but for its age.
+    /// The freshness state of the object. Its age is recomputed for each request.
     known: Facts,
-    /// How old it was when it came, in seconds.
+    /// The age of the response when it was received, in seconds.
     initial_age: u64,
     pub outcome: Outcome,
-    /// Its fields have a date, so that the server adds none.
+    /// Whether the headers include `Date`, so that the server must not add one.
     pub is_dated: bool,
-    /// The age in seconds at which the store last saw that it is in use.
+    /// The object's age in seconds when its use was last reported to the store.
     seen_at: AtomicU64,
     fields: HeaderMap,
     text: OnceLock<Box<[u8]>>,
 }
 
-/// An answer that needs no waiting.
+/// A fast path hit, which can be served without waiting.
 pub struct AtOnce {
     pub shortcut: Arc<Shortcut>,
     pub hot: Arc<Hot>,
-    /// In seconds.
+    /// The value of the `Age` header, in seconds.
     pub age: u64,
 }
 
 impl Proxy {
-    /// Returns the answer to a plain request, if it needs no waiting.
+    /// Looks a request up in the fast path. Returns `None` if there is no entry or the entry is no longer fresh.
     pub fn at_once(&self, line: LineRef<'_>, now: Timestamp) -> Option<AtOnce> {
         let shortcut = self.shortcuts.get(&line)?;
         let hot = shortcut.hot.upgrade()?;
@@ -189,11 +190,11 @@ impl Proxy {
         Some(AtOnce { shortcut, hot, age })
     }
 
-    /// It is what a client gets.
+    /// Records that a fast path hit is being served, for eviction and popularity statistics.
     pub fn takes(&self, at_once: &AtOnce, now: Timestamp) {
         let AtOnce { shortcut, hot, age } = at_once;
         if shortcut.seen_at.load(Ordering::Relaxed) != *age {
-            // Once a second is often enough for the store to see what is in use.
+            // One lookup per second is enough to keep the object in the store's hot set.
             shortcut.seen_at.store(*age, Ordering::Relaxed);
             self.store.lookup_hot(&hot.entry.key);
         }
@@ -201,11 +202,12 @@ impl Proxy {
         self.site.requested(&shortcut.tally);
     }
 
-    /// Remembers how a plain request was answered from the store.
+    /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
     pub(super) fn remember(&self, asked: &Asked, wanted: &Wanted, hot: &Arc<Hot>, reply: &Reply, epoch: u64) {
         let (Content::Stored(_, segments), Some(line)) = (&reply.content, &asked.line) else { return };
         let whole = *segments == Segments::whole(Some(hot.entry.size)) && reply.status == StatusCode::OK;
-        // Which version of metadata a client gets may depend on what it got before, and of an installer's files on what its list says now.
+        // Exclude mutable metadata, whose version depends on the client, and installer files, which depend on the
+        // current checksum list.
         let is_for_all = matches!(wanted.class, Class::Package | Class::ImmutableMetadata)
             && !classify(&asked.key).is_installer
             && !wanted.may_change();
@@ -213,7 +215,7 @@ impl Proxy {
             return;
         }
         let now = self.clock.now();
-        // The content is counted, by whichever URL.
+        // Count requests by content, whichever URL they use.
         let key = wanted.digest().and_then(Digest::content_key).unwrap_or(hot.entry.key);
         let shortcut = Shortcut {
             url: asked.url.clone(),
@@ -234,7 +236,7 @@ impl Proxy {
 }
 
 impl AtOnce {
-    /// The answer.
+    /// Builds the response for this hit.
     pub fn reply(&self) -> Reply {
         let Self { shortcut, hot, age } = self;
         let segments = Segments::whole(Some(hot.entry.size));
@@ -250,7 +252,7 @@ impl Shortcut {
         fields
     }
 
-    /// How the server writes the fields of the answer, but for its `Age`: once.
+    /// Returns the serialised response headers without `Age`. `write` is called only once, and its result is cached.
     pub fn text(&self, write: impl FnOnce(&HeaderMap) -> Box<[u8]>) -> &[u8] {
         self.text.get_or_init(|| {
             let mut fields = self.fields(0);
@@ -260,8 +262,8 @@ impl Shortcut {
     }
 }
 
-/// The same fields with all values side by side: each answer counts one owner of them up and down, on one line of the
-/// processor's cache, and reads them from few. None is shared with other answers, whose count would go from core to core.
+/// Copies the headers so that all values share one buffer. Cloning them then touches a single reference count and few
+/// CPU cache lines, and that count is not contended by responses for other objects.
 fn packed(fields: &HeaderMap) -> HeaderMap {
     let values: Bytes = fields.values().flat_map(|value| value.as_bytes()).copied().collect();
     let mut packed = HeaderMap::with_capacity(fields.len());
@@ -360,7 +362,7 @@ mod tests {
         assert_eq!(cache.get(&LineRef { authority: "", path: "example.org/a", ..line }), None);
     }
     proptest! {
-        /// A target on the short cut is read as hyper reads it, or not at all.
+        /// The fast path either parses a target as hyper does, or rejects it.
         #[test]
         fn a_target_as_it_came_is_the_same_line(
             target in "(http://|https://|HTTP://|ftp://|//|)[a-z@:.?#\\[\\]]{0,6}(/|\\?|#|//|)[a-z/?#%:@ ]{0,8}",
@@ -379,7 +381,7 @@ mod tests {
             if let (Some(read), Some(of)) = (read, of) {
                 prop_assert_eq!(read, of);
             }
-            // A line that hyper refuses has never been remembered, and no two targets are one line.
+            // Distinct targets must give distinct keys, so a target that hyper rejects can never match an entry.
             if let Some(LineRef { form, authority, path }) = read {
                 let text = match form {
                     Form::Http => format!("http://{authority}{path}"),

@@ -1,4 +1,4 @@
-//! Reads request lines, in all forms that clients use.
+//! Parses request targets in all the forms that clients use.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,33 +9,34 @@ use http::{HeaderMap, HeaderValue, Method};
 use crate::content::Url;
 use crate::fault::Fault;
 
-/// The subject of a request.
+/// The resource that a request addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// Something that a URL names.
+    /// An upstream URL.
     Resource(Url),
-    /// `GET /NAME/path` of a configured repository; the rest begins with a slash.
+    /// `GET /NAME/path` for a configured repository. `rest` starts with a slash.
     Repo { name: String, rest: String },
-    /// A path below neither a configured repository nor a host with a domain: perhaps of a file above a repository, as `/NAME/../pool/a.rpm`,
-    /// from which HTTP libraries take `/NAME/..` away, else [`at_short_name`]. With its query.
+    /// A path and query that starts with neither a repository name nor a qualified host name. It may be a file outside
+    /// a repository, such as `/NAME/../pool/a.rpm` after the client has normalised it. Otherwise see [`at_short_name`].
     Above(String),
-    /// A path below `/v2/`, with its query: of the mirror of container registries, unless it is one of `Above`.
+    /// A path and query under `/v2/`. It addresses the container registry mirror, unless it resolves like `Above`.
     Registry(String),
-    /// `GET /-/list/SCHEME/HOST/PATH/-/rest?QUERY` of the repository whose mirrors the list at `SCHEME://HOST/PATH?QUERY` names; the
-    /// rest begins with a slash, and is no more than that where the mirrors themselves are asked for.
+    /// `GET /-/list/SCHEME/HOST/PATH/-/rest?QUERY` for the repository whose mirror list is at
+    /// `SCHEME://HOST/PATH?QUERY`. `rest` starts with a slash, and is just `/` in a request for the mirror list itself.
     List { list: Url, rest: String },
     /// `CONNECT host:port`.
     Tunnel { host: String, port: u16 },
     /// One of the node's own pages, with its path.
     Own(String),
-    /// The same, asked for under a name that may be anybody's: it is shown only at the node's own address.
+    /// One of the node's own pages, requested under an unrecognised host name. Such a page is shown only at the node's
+    /// own address.
     Foreign(String),
     /// `OPTIONS *`: the node itself.
     Server,
 }
 
-/// Reads the request line and `Host`. `is_repo` tells the names of configured repositories, `is_own_name` whether a host
-/// is surely a name of this node (addresses always are). `local` is where the request has reached this node.
+/// Parses the request line and `Host`. `is_repo` recognises the names of configured repositories, and `is_own_name`
+/// recognises this node's host names. `local` is the address on which the request arrived.
 pub fn parse_target(
     method: &Method,
     uri: &Uri,
@@ -87,8 +88,8 @@ pub fn parse_target(
     if first.contains(['.', ':']) {
         return url(false, first, tail);
     }
-    // A proxy that takes this node for the server itself: so does a Squid with connections to its parents that are left from before it
-    // has read its configuration anew.
+    // Another proxy is treating this node as the origin server. Squid does this on parent connections that were opened
+    // before it reloaded its configuration.
     if let Some(host) = host.filter(|host| fields.contains_key(VIA) && !is_here(host, &is_own_name, local)) {
         return url(false, host, path);
     }
@@ -99,13 +100,13 @@ pub fn parse_target(
     }
 }
 
-/// Reads `/HOST/PATH` for a host whose name has no domain, which the network's search domain completes.
+/// Parses `/HOST/PATH` for an unqualified host name, which the DNS search domain completes.
 pub fn at_short_name(path: &str) -> Option<Url> {
     let (host, rest) = path.strip_prefix('/')?.split_once('/')?;
     Url::from_parts(false, host, &format!("/{rest}")).ok()
 }
 
-/// Returns the answer to a path that means nothing here.
+/// Returns the error for a path that matches no repository or host.
 pub fn names_nothing(path: &str) -> Fault {
     let first = path.trim_start_matches('/').split(['/', '?']).next().unwrap_or_default();
     Fault::bad_request(format!(
@@ -113,8 +114,8 @@ pub fn names_nothing(path: &str) -> Fault {
     ))
 }
 
-/// Methods are case-sensitive (RFC 9110 9.1): `get` is not GET, and a server that thinks it is would answer for another
-/// key than a cache does. No registered method is longer than 17 letters.
+/// Rejects overlong methods and standard methods in the wrong case. Methods are case-sensitive (RFC 9110, section 9.1),
+/// so a server that treats `get` as GET would disagree with the cache. No registered method is longer than 17 letters.
 fn check_method(method: &Method) -> Result<(), Fault> {
     const KNOWN: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH", "CONNECT"];
     let name = method.as_str();
@@ -127,7 +128,7 @@ fn absolute(uri: &Uri) -> Result<Target, Fault> {
         return Err(Fault::bad_request("host and port alone are for CONNECT only"));
     };
     let tail = uri.path_and_query().map_or("", |p| p.as_str());
-    // http://HTTPS///host/path
+    // Accept the form `http://HTTPS///host/path`.
     if authority.as_str() == "HTTPS" && tail.starts_with("//") {
         return https(tail);
     }
@@ -139,22 +140,23 @@ fn absolute(uri: &Uri) -> Result<Target, Fault> {
     url(https, authority.as_str(), tail)
 }
 
-/// `///host/path` behind `HTTPS`.
+/// Parses the `///host/path` that follows `HTTPS`.
 fn https(tail: &str) -> Result<Target, Fault> {
     let rest = tail.trim_start_matches('/');
     let (authority, path) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
-    // pip encodes the colon of a port: here it stands in a path.
+    // pip percent-encodes the colon before the port, because the authority is part of the path here.
     url(true, &authority.replace("%3A", ":"), path)
 }
 
-/// A base URL at this node that stands for a list of mirrors. dnf and zypper put the path of a file before the query, which is the list's.
+/// Parses a target under `/-/list/`, which stands for a mirror list. dnf and zypper insert the file's path before the
+/// query, so the query belongs to the mirror list.
 fn list(target: &str) -> Option<Result<Target, Fault>> {
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
     // Clients that join a base URL and a path may have two slashes between them.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
     let ["-", "list", named @ ..] = &segments[..] else { return None };
     let malformed = || Fault::bad_request("ask for /-/list/https/HOST/PATH-OF-THE-LIST/-/FILE, or http in its place");
-    // The list's own path may have such a segment, too.
+    // Split at the last `-` segment, because the mirror list's own path may contain one too.
     let parts = named.iter().rposition(|segment| *segment == "-").map(|at| (&named[..at], &named[at + 1..]));
     let Some((["http" | "https", host, list @ ..], rest)) = parts else { return Some(Err(malformed())) };
     let is_countme = |part: &&str| !part.starts_with("countme=");
@@ -177,8 +179,8 @@ fn tunnel(uri: &Uri) -> Result<Target, Fault> {
     Ok(Target::Tunnel { host: url.host().to_owned(), port })
 }
 
-/// Returns whether a page is for programs: clients, load balancers, Prometheus. All else under `/-/` is about the
-/// site, which a web page must not read through a browser by letting its own name lead here (DNS rebinding).
+/// Returns whether a page is meant for programs such as clients, load balancers and Prometheus. All other pages under
+/// `/-/` describe the site and must be protected against DNS rebinding.
 fn is_for_programs(path: &str) -> bool {
     const PAGES: [&str; 6] = ["/-/health", "/-/metrics", "/-/clients", "/-/proxy.pac", "/-/setup", "/-/setup.sh"];
     const FOLDERS: [&str; 5] = ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
@@ -193,7 +195,7 @@ fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
     }
 }
 
-/// Is it this node at which this host and port lead?
+/// Returns whether this host and port refer to this node.
 fn is_here(host: &str, is_own_name: impl Fn(&str) -> bool, local: Option<SocketAddr>) -> bool {
     let Ok(url) = Url::from_parts(false, host, "/") else { return true };
     match url.host().parse::<IpAddr>() {
@@ -232,7 +234,7 @@ mod tests {
         for own in ["lab1:3142", "192.0.2.1:3142"] {
             assert_eq!(by_proxy(own, "/pool/a.deb"), Some(Target::Above("/pool/a.deb".into())), "{own}");
         }
-        // An ambiguous target is read as the form that fits.
+        // A path that starts with a host or repository name takes precedence over `Host`.
         assert_eq!(by_proxy("example.org", "/example.net/a.deb"), resource("http://example.net/a.deb"));
         assert!(matches!(by_proxy("example.org", "/fedora/a"), Some(Target::Repo { .. })));
     }

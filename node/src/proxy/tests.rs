@@ -1,4 +1,4 @@
-//! The whole of it, against a server in the same process, with a clock that the test moves on.
+//! Tests the proxy against an in-process upstream server, with a manual clock.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ use crate::os::tasks;
 
 const ROOT: &str = "/d/dists/s/InRelease";
 const LIST: &str = "/d/dists/s/main/binary-amd64/Packages";
-/// Upstream answers this path with 503.
+/// Upstream responds with 503 for a file that has this body.
 const BUSY: &str = "busy";
 
 const NAMES: &str = "/d/dists/s/main/i18n/Translation-en";
 
-/// A node whose only upstream is a server that has these files, each with the day of its modification.
+/// A node and its only upstream server. `files` maps each path to its modification day and its body.
 pub(super) struct Lab {
     pub(super) proxy: Proxy,
     pub(super) clock: Clock,
@@ -68,7 +68,7 @@ impl Lab {
         self.files.lock().insert(path.to_owned(), (day, format!("of day {day}")));
     }
 
-    /// A day's generation, whose root names all of these.
+    /// Publishes a generation dated `day`, whose top-level metadata lists `paths`.
     fn publish(&self, day: u8, paths: &[&str]) {
         let mut files = self.files.lock();
         let mut root = format!("Suite: s\nDate: {} UTC\nSHA256:\n", date(day));
@@ -87,14 +87,14 @@ impl Lab {
         Asked { method: Method::GET, key, sources, url, fields, line: None, client: None }
     }
 
-    /// The status of an answer, and the day of what it is about.
+    /// Sends a request with one header, and returns the status and modification day of the response.
     async fn answer(&self, path: &str, field: HeaderName, value: &str) -> (u16, Option<u8>) {
         let fields = HeaderMap::from_iter([(field, value.parse().unwrap())]);
         let reply = self.proxy.answer(self.asked(path, fields), None).await;
         (reply.status.as_u16(), day_of(&reply))
     }
 
-    /// The day of what a client gets, when all of it has come and has been read.
+    /// Requests a file, waits until the node has downloaded and parsed it, and returns its modification day.
     async fn day(&self, path: &str) -> Option<u8> {
         let asked = self.asked(path, HeaderMap::new());
         let url = asked.url.clone();
@@ -129,7 +129,7 @@ async fn what_upstream_has_gone_back_to_is_handed_out_after_a_while() {
     assert_eq!(lab.day(ROOT).await, Some(2), "it may be a mirror that lags");
     lab.clock.advance(Flaw::Older.limit());
     assert_eq!((lab.day(ROOT).await, lab.day(LIST).await), (Some(1), Some(1)));
-    // Something that is no root at all is replaced at once.
+    // A cached file that is not valid metadata is replaced immediately, even by an older version.
     lab.files.lock().insert(ROOT.to_owned(), (3, "{\"error\": \"log in\"}".to_owned()));
     assert_eq!(lab.day(ROOT).await, Some(3));
     lab.publish(2, &[LIST]);
@@ -168,7 +168,7 @@ async fn a_part_that_cannot_be_had_holds_a_generation_up_for_a_while() {
     lose(NAMES);
     assert_eq!(lab.day(ROOT).await, Some(3), "it is known to lack that");
 
-    // The list is there, but of another generation.
+    // Upstream has the package index, but from a different generation.
     let list = lab.files.lock()[LIST].clone();
     lab.publish(4, &[LIST, NAMES]);
     lab.files.lock().insert(LIST.to_owned(), (3, list.1 + "\n"));
@@ -193,7 +193,7 @@ async fn who_has_something_of_a_file_gets_nothing_older() {
     put(PACKAGE, 3, "third, and longer");
     assert_eq!(lab.answer(PACKAGE, RANGE, "bytes=10-").await.1, Some(3));
 
-    // A reader never gets the end of another version, also when upstream cannot say which is current.
+    // A client must not get a range of a possibly different version when upstream cannot revalidate it.
     lab.publish(1, &[LIST]);
     assert_eq!(lab.day(ROOT).await, Some(1));
     put(ROOT, 2, BUSY);
