@@ -1,5 +1,5 @@
-//! Manifests, by their digests. They are short, and a client that has begun with one counts on all that it names: so a manifest is here, and has been
-//! compared, before an answer begins.
+//! Serves manifests by digest. A manifest is small, and a client relies on everything in it, so it is read and verified
+//! completely before the response begins.
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, StatusCode};
@@ -32,7 +32,8 @@ async fn read_and_verify(proxy: &Proxy, asked: &Asked, digest: &Digest) -> Resul
         let got = got.map(|got| got.to_string()).unwrap_or_default().into();
         return Err(Fault::new(Cause::WrongDigest { host, expected, got }));
     }
-    // A registry says what it is, but not where it was asked for it as for a blob.
+    // Derive the media type from the content, because a manifest that was first requested as a blob was cached without
+    // one.
     if let Some(kind) = kind_of(&bytes) {
         reply.fields.insert(CONTENT_TYPE, kind);
     }
@@ -47,7 +48,7 @@ fn digest_of(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
     }
 }
 
-/// The keys that tell the forms of manifests apart.
+/// The JSON keys that distinguish the manifest formats.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Manifest {
@@ -56,7 +57,7 @@ struct Manifest {
     config: Option<IgnoredAny>,
 }
 
-/// The media type of a manifest: what it says itself, else that of OCI's form, which need not say it.
+/// Returns the declared media type of a manifest, or else infers the OCI type, for which the declaration is optional.
 fn kind_of(manifest: &[u8]) -> Option<HeaderValue> {
     let manifest: Manifest = serde_json::from_slice(manifest).ok()?;
     let kind = match manifest {

@@ -1,5 +1,6 @@
-//! A mirror of all registries of container images, below `/v2/`. Manifests and blobs are named by their digests: whatever a registry calls them,
-//! they are one object, which [`Proxy`] gets and keeps as it does packages. Only what a tag names is asked for each time (`tags.rs`).
+//! A pull-through mirror for all container registries, under `/v2/`. Manifests and blobs are identified by digest, so
+//! each is one object regardless of its repository, and [`Proxy`] caches it like a package. Only tags are resolved
+//! upstream on every request (`tags.rs`).
 //!
 //! A failure is reported as 404, with the reason as text. Clients then fall back to the registry itself, with their own
 //! credentials; some do not after any other status, and none does after an interrupted response. The exception is a 429
@@ -25,7 +26,7 @@ use crate::upstream::registry;
 
 const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
-/// The answer to whoever looks whether there is a registry here.
+/// Returns the response to the API version check, `GET /v2/`.
 pub fn presence() -> Reply {
     let mut reply = Reply::text(StatusCode::OK, "{}", Outcome::Own);
     reply.fields = HeaderMap::from_iter([
@@ -35,7 +36,7 @@ pub fn presence() -> Reply {
     reply
 }
 
-/// The answer to a request for what is at this URL of a registry.
+/// Handles a request for a manifest, blob or list in a registry.
 pub async fn answer(proxy: &Proxy, asked: Asked) -> Reply {
     if asked.method != Method::GET && asked.method != Method::HEAD {
         let mut reply = refusal(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", "images can only be pulled here");
@@ -73,7 +74,7 @@ fn rate_limited(url: &Url, reply: &Reply) -> Reply {
     limited
 }
 
-/// A registry that has had enough of this node has had enough of the address which all nodes share.
+/// Synchronises a registry's rate limit backoff with the other nodes, because they share one public address.
 fn share_limit(proxy: &Proxy, url: &Url) {
     let (upstreams, site, registry) = (&proxy.upstreams, &proxy.site, registry(url));
     let (here, elsewhere) = (upstreams.left_alone(url), site.left_alone(&registry));
@@ -84,7 +85,7 @@ fn share_limit(proxy: &Proxy, url: &Url) {
     }
 }
 
-/// Can the client use it, or is it about its own conditions or ranges?
+/// Returns whether the status is a success, or results from the client's own conditions or ranges.
 fn is_of_use(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200 | 206 | 304 | 412 | 416)
 }
@@ -95,7 +96,7 @@ fn named(digest: &Digest) -> Option<(HeaderName, HeaderValue)> {
 
 fn absent(url: &Url, reply: Reply) -> Reply {
     let why = match (reply.status.as_u16(), &reply.content) {
-        // As the registry says it.
+        // Forward the registry's own 404 unchanged.
         (404, _) => return reply,
         (401 | 403, _) => format!("{} gives it to nobody without an account", url.authority()),
         (_, Content::Text(text)) => String::from_utf8_lossy(text).split_whitespace().collect::<Vec<_>>().join(" "),
@@ -104,7 +105,7 @@ fn absent(url: &Url, reply: Reply) -> Reply {
     refusal(StatusCode::NOT_FOUND, "NAME_UNKNOWN", &why)
 }
 
-/// An error in the form that registries have for it.
+/// Builds an error response in the JSON format that registries use.
 fn refusal(status: StatusCode, code: &str, message: &str) -> Reply {
     let text = serde_json::json!({"errors": [{"code": code, "message": message}]}).to_string();
     let mut reply = Reply::text(status, text, Outcome::Pass);

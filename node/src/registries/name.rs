@@ -1,18 +1,18 @@
-//! Reads requests to a mirror of all registries, in each of the ways in which clients name the registry.
+//! Parses requests to the registry mirror, in each of the forms in which clients name the registry.
 
 use percent_encoding::percent_decode_str;
 
 use crate::content::Url;
 use crate::family::{InRegistry, Kind};
 
-/// Docker Hub, as its images name it and as clients reach it. In two parts: what it is called here is no place to fetch anything from.
+/// The names of Docker Hub in image references. They are only aliases; content is fetched from `HUB_SERVER`.
 const HUB: [&str; 2] = [concat!("docker", ".io"), concat!("index.docker", ".io")];
 const HUB_SERVER: &str = concat!("registry-1.docker", ".io");
 
-/// The subject of a request below `/v2/`.
+/// The resource that a request under `/v2/` addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wanted {
-    /// Whether there is a registry here.
+    /// The API version check, with which clients detect a registry.
     Presence,
     /// The content at this URL of a registry.
     Content(Url),
@@ -40,7 +40,7 @@ impl Wanted {
             None if is_host => (server_of(first), below),
             None => (HUB_SERVER, rest),
         };
-        // The official images have no owner in their names.
+        // Docker Hub's official images are named without their `library/` namespace.
         let folder = if registry == HUB_SERVER && InRegistry::at(&format!("/v2/{rest}"))?.is_of_one_part() {
             "library/"
         } else {

@@ -1,5 +1,6 @@
-//! Tags. A tag names another manifest whenever its owner wants it to, so the registry is asked each time: by HEAD, which registries do not count as a
-//! pull. The manifest itself then comes by its digest. If the registry is silent, or has had enough, the tag means what it meant last.
+//! Resolves image tags. A tag can move at any time, so every request is checked with a HEAD request, which registries
+//! do not count as a pull. The manifest is then fetched by digest. If the registry is down or rate-limits the node, the
+//! tag resolves to its last known digest.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,10 @@ use crate::store::{Entry, Head};
 use crate::telemetry::Outcome;
 use crate::upstream::{Answer, Request};
 
-/// A client that can be given the tag's last manifest waits no longer for the registry.
+/// How long to wait for the registry if the tag's last manifest is cached.
 const LAST_AFTER: Duration = Duration::from_secs(5);
 
-/// The manifest that a tag names.
+/// Serves the manifest that a tag currently points to.
 pub(super) async fn manifest(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
     if asked.fields.contains_key(AUTHORIZATION) {
         return Ok(proxy.answer(asked.clone(), None).await);
@@ -32,12 +33,12 @@ pub(super) async fn manifest(proxy: &Proxy, asked: &Asked) -> Result<Reply, Faul
     let digest = match ask(proxy, asked, known.is_some()).await {
         Ok(answer) if answer.status == StatusCode::OK => match digest_in(&answer) {
             Some(digest) => digest,
-            // Some old registries do not say it.
+            // Some old registries do not send `Docker-Content-Digest`.
             None => return proxy.pass_own(asked, &classify(&asked.url).wanted()).await,
         },
         Ok(answer) if !is_silence(answer.status) => {
             last.forget(proxy).await;
-            // It came for HEAD, so the body that its length speaks of is not there.
+            // This is a response to HEAD, so the body that `Content-Length` announces is missing.
             let mut reply = Reply { content: Content::Text(Bytes::new()), ..proxy.passed_reply(answer) };
             reply.fields.remove(CONTENT_LENGTH);
             return Ok(reply);
@@ -62,11 +63,11 @@ pub(super) async fn manifest(proxy: &Proxy, asked: &Asked) -> Result<Reply, Faul
     Ok(reply)
 }
 
-/// Asks the registry what the tag names.
+/// Sends a HEAD request for the tag. With `has_last`, fails fast if the registry is slow or down.
 async fn ask(proxy: &Proxy, asked: &Asked, has_last: bool) -> Result<Answer, Fault> {
     let mut fields = own_fields();
     fields.extend(proxy.hops.passed(&asked.fields));
-    // The answer for a tag may depend on the forms that the client knows.
+    // The digest of a tag may depend on the manifest formats that the client accepts.
     let accepted = asked.fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
     fields.extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
     let request = Request::new(Method::HEAD, asked.url.clone(), fields);
@@ -87,12 +88,12 @@ fn digest_in(answer: &Answer) -> Option<Digest> {
     Digest::parse(answer.fields.get(DIGEST)?.to_str().ok()?)
 }
 
-/// Does such an answer say nothing of the tag?
+/// Returns whether the status is a temporary failure that says nothing about the tag.
 fn is_silence(status: StatusCode) -> bool {
     status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error()
 }
 
-/// Does the client know the form of this manifest?
+/// Returns whether the client accepts the media type of this manifest.
 fn is_accepted(fields: &HeaderMap, manifest: &Head) -> bool {
     let Some(kind) = manifest.fields.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) else { return true };
     let mut accepted = fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
@@ -104,7 +105,7 @@ fn by_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
     tag.with_path_and_query(&format!("{folder}/{digest}")).map_err(Fault::from)
 }
 
-/// The last manifest of a tag: one more name of it in the store, under a URL that nobody asks upstream for.
+/// The derived URL under which a tag's last manifest is linked in the cache. It is never requested from upstream.
 struct Last(Url);
 
 impl Last {
