@@ -1,7 +1,9 @@
-//! Pages of Python indexes, for who names this node as an index, as in `docker build`. Installers that the set-up script has configured ask the index
-//! for them, which says which files are right.
+//! Serves Python index pages to installers that use this node as their index, for example in `docker build`. Installers
+//! configured by the setup script get these pages directly from the index, because the pages carry the trusted
+//! checksums.
 //!
-//! The index is asked each time. Its page is kept, with the links that lead back here, for when it is down.
+//! Every request is revalidated with the index. The page is cached with its links rewritten to this node, so that it
+//! can be served while the index is down.
 
 mod page;
 
@@ -29,10 +31,11 @@ use crate::store::{Entry, Plan};
 use crate::telemetry::Outcome;
 use crate::upstream::{Answer, Request};
 
-/// Longest page, in bytes, before and after decompression: three times the longest of the public index.
+/// Maximum page size in bytes, before and after decompression. This is three times the largest page on the public
+/// index.
 const PAGE_MAX: usize = 64 * 1024 * 1024;
 
-/// Forms of a page, by what tells in `Accept` that an installer knows them.
+/// The `Accept` values that are sent upstream for installers that support JSON and for those that support only HTML.
 const JSON: &str = "application/vnd.pypi.simple.v1+json, application/vnd.pypi.simple.v1+html;q=0.2, text/html;q=0.01";
 const HTML: &str = "text/html";
 
@@ -43,7 +46,8 @@ const VERSIONED_HTML: &str = "application/vnd.pypi.simple.v1+html";
 /// revalidation of that page.
 const ATTEMPTS_MAX: usize = 3;
 
-/// Does an installer ask for a page of an index? Only `Accept` tells: to a browser such a page is one like any other.
+/// Returns whether an installer is requesting an index page. The request headers decide, because a browser's request
+/// for the same URL is handled like any other.
 pub fn is_page(url: &Url, fields: &HeaderMap) -> bool {
     url.path().ends_with('/') && url.query().is_none() && form(fields).is_some()
 }
@@ -67,7 +71,7 @@ fn form(fields: &HeaderMap) -> Option<&'static str> {
     (is_pip || versioned().next().is_some()).then_some(HTML)
 }
 
-/// The page of an index, as the installer knows it.
+/// Serves an index page in the format that the installer accepts.
 pub async fn answer(proxy: &Proxy, asked: &Asked) -> Reply {
     let mut reply = get(proxy, asked).await.unwrap_or_else(|fault| proxy.refuse(&fault, &asked.url));
     if reply.status.is_success() {
@@ -102,7 +106,7 @@ async fn get(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
 /// Returns `None` if the cached page was removed during the attempt, and `Corrupt` if it was damaged.
 async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
     let form = form(&asked.fields).unwrap_or(HTML);
-    // One form is no other version of the other.
+    // The JSON and HTML pages are cached separately, so that neither replaces the other.
     let key = if form == JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.name(&asked.url)?;
     let (store, fetcher) = (&proxy.store, &proxy.fetcher);
     let wanted = Wanted { class: Class::MutableMetadata, which: Which::Current };
@@ -110,7 +114,7 @@ async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
     let named = Named { key, sources: vec![asked.url.clone()] };
     let fields = hops::sites_of(&asked.fields);
     let fetch = Fetch { cached: cached.clone(), fields, ..Fetch::new(named, wanted) };
-    // An answer to a password is for nobody else.
+    // A response to a request with credentials must not be cached or shared.
     if let Some(password) = asked.fields.get(AUTHORIZATION) {
         let fields = HeaderMap::from_iter([(AUTHORIZATION, password.clone())]);
         let answer = ask(proxy, &fetch, form, fields).await?;
@@ -155,7 +159,7 @@ async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
     Ok(Some(reply))
 }
 
-/// Asks the index whether it has another page than the one that is here, and stores that.
+/// Revalidates the cached page with the index, and caches the new page if it has changed.
 async fn bring(proxy: &Proxy, fetch: &Fetch, form: &'static str) -> Fetched {
     let cached = fetch.cached.clone();
     let failed = |fault| if fetch.cached.is_some() { Fetched::Stale(fault) } else { Fetched::Failed(fault) };
@@ -184,7 +188,7 @@ async fn bring(proxy: &Proxy, fetch: &Fetch, form: &'static str) -> Fetched {
 async fn ask(proxy: &Proxy, fetch: &Fetch, form: &'static str, more: HeaderMap) -> Result<Answer, Fault> {
     let mut fields = fetch.request_fields(&proxy.hops);
     fields.insert(ACCEPT, HeaderValue::from_static(form));
-    // It shrinks to a tenth.
+    // Compression shrinks an index page to about a tenth of its size.
     fields.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
     fields.extend(more);
     let url = fetch.sources.first().cloned().ok_or_else(|| Fault::internal("a page of no index"))?;
@@ -192,7 +196,7 @@ async fn ask(proxy: &Proxy, fetch: &Fetch, form: &'static str, more: HeaderMap) 
     proxy.upstreams.fetch(request).await
 }
 
-/// The whole answer, with the links of a page leading back here. What the page says of its files is remembered.
+/// Reads a whole response, rewrites the page's links to point to this node, and records the checksums that it lists.
 /// See `page::lead_back` for `private_to`.
 async fn led_back(proxy: &Proxy, mut answer: Answer, private_to: Option<Url>) -> Result<SmallAnswer, Fault> {
     if answer.status != StatusCode::OK {
@@ -227,7 +231,7 @@ fn over_limit(detail: String) -> Fault {
     Fault::new(Cause::Limit { detail: detail.into() })
 }
 
-/// Stores a page for when its index is down, if it may be stored and there is room.
+/// Caches a page for use while its index is down, if it is cacheable and there is enough disk space.
 async fn keep(proxy: &Proxy, fetch: &Fetch, page: &SmallAnswer) -> Option<Arc<Entry>> {
     packages::storable(&fetch.url, page.status, &page.fields).ok()?;
     let head = packages::stored_head(&page.fields, proxy.clock.now());

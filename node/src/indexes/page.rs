@@ -1,4 +1,5 @@
-//! The page of a project in a Python index, as this node hands it out: its links lead back to the node. Nothing else of it changes. Pure.
+//! Rewrites the links on a Python project page to point to this node, and leaves the rest of the page unchanged. This
+//! module does no I/O.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -35,7 +36,7 @@ impl fmt::Display for Excess {
     }
 }
 
-/// A page with other links, and what it said of the files that they lead to.
+/// A rewritten page and the checksums that it lists for the linked files.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Page {
     pub(super) text: Vec<u8>,
@@ -76,24 +77,25 @@ pub(super) fn lead_back(text: &[u8], base: &Url, private_to: Option<&Url>) -> Re
     if page.text.len() > OUTPUT_MAX { Err(Excess::Output) } else { Ok(page) }
 }
 
-/// How a client asks a node for a URL. From the root on: Python takes two of the three slashes away where it resolves relative links.
+/// Returns the path under which a client requests `url` from a node. It is absolute, because Python collapses the three
+/// slashes when it resolves a relative link.
 fn at_node(url: &Url) -> String {
     let scheme = if url.is_https() { "HTTPS///" } else { "" };
     format!("/{scheme}{}{}", url.authority(), url.path_and_query())
 }
 
-/// `#sha256=…`, perhaps among others.
+/// Extracts the `sha256=…` parameter from a URL fragment, which may have other parameters too.
 fn digest_in(fragment: &str) -> Option<Digest> {
     let hex = fragment.trim_start_matches('#').split('&').find_map(|part| part.strip_prefix("sha256="))?;
     Digest::from_hex(Algorithm::Sha256, hex)
 }
 
-/// A link, and how its place writes one.
+/// A link on a page, with its position and the function that escapes its replacement.
 struct Link<'t> {
     place: Range<usize>,
     target: Cow<'t, str>,
     digest: Option<Digest>,
-    /// All links after it are relative to it.
+    /// Whether this is a `<base>` element, to which all later links are relative.
     is_base: bool,
     written: fn(&str) -> String,
 }
@@ -106,7 +108,7 @@ fn add_link<'t>(links: &mut Vec<Link<'t>>, link: Link<'t>) -> Result<(), Excess>
     Ok(())
 }
 
-/// The `href` of each `<a>` and `<base>`, as browsers find them.
+/// Finds the `href` of each `<a>` and `<base>` element, tolerating malformed HTML as browsers do.
 fn in_html(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
     let (mut links, mut at) = (Vec::new(), 0);
     while let Some(tag) = text[at..].iter().position(|byte| *byte == b'<').map(|offset| at + offset + 1) {
@@ -132,7 +134,8 @@ fn in_html(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
     Ok(links)
 }
 
-/// The place of an attribute's value in a tag whose attributes begin at `at`, without its quotes; and where the tag ends.
+/// Scans a tag whose attributes start at `at`. Returns the position of the value of `wanted`, without quotes, and the
+/// end of the tag.
 fn attribute(text: &[u8], mut at: usize, wanted: &[u8]) -> (Option<Range<usize>>, usize) {
     let until = |from: usize, is_end: fn(u8) -> bool| {
         text[from..].iter().position(|byte| is_end(*byte)).map_or(text.len(), |offset| from + offset)
@@ -162,7 +165,7 @@ fn attribute(text: &[u8], mut at: usize, wanted: &[u8]) -> (Option<Range<usize>>
     }
 }
 
-/// Character references that stand in links.
+/// The HTML character references that occur in links.
 const REFERENCES: [(&str, &str); 6] =
     [("&#38;", "&"), ("&#x27;", "'"), ("&#39;", "'"), ("&quot;", "\""), ("&#43;", "+"), ("&amp;", "&")];
 
@@ -182,10 +185,10 @@ fn quoted(link: &str) -> String {
     format!("\"{}\"", escaped(link))
 }
 
-/// The `url` of each of `files`, with its SHA-256.
+/// Finds the `url` and SHA-256 digest of each element of `files`.
 fn in_json(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
     let mut links: Vec<Link<'_>> = Vec::new();
-    // Of each object or array that is open, its last key.
+    // This stack holds the most recent key of each open object or array.
     let mut keys: Vec<String> = Vec::new();
     let mut at = 0;
     let (mut first_of_file, mut sha256) = (0, None);
@@ -232,12 +235,12 @@ fn in_json(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
     Ok(links)
 }
 
-/// Is it one of `files` whose fields these are?
+/// Returns whether the parser is directly inside an element of the `files` array.
 fn is_file(keys: &[String]) -> bool {
     keys.len() == 3 && keys[0] == "files"
 }
 
-/// Behind its closing quote.
+/// Returns the offset just past the closing quote of a JSON string.
 fn end_of_string(text: &[u8], mut at: usize) -> usize {
     while let Some(byte) = text.get(at) {
         at += match byte {
