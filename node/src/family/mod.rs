@@ -1,6 +1,8 @@
-//! Package families. All that is true of one alone stands in its folder; `Rules` and `Metadata` are what the rest of the program asks of
-//! each. Pure: a family does no I/O and knows neither hosts nor another family. What a path is follows from its form alone, and forms are exact:
-//! what is no package manager's is passed on untouched.
+//! Package families. Everything specific to one family is in that family's directory, and the rest of the program uses
+//! it through `Rules` and `Metadata`.
+//!
+//! A family does no I/O and knows nothing about hosts or other families. Paths are classified only by their form, and
+//! the patterns are strict, so that other content passes through unchanged.
 
 mod alpine;
 mod arch;
@@ -42,14 +44,14 @@ use crate::os::clock::Timestamp;
 
 macro_rules! families {
     ($($(#[$about:meta])* $family:ident => $rules:path,)+) => {
-        /// Those who read the same repositories.
+        /// A group of package managers that share a repository format.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
         pub enum Family {
             $($(#[$about])* $family,)+
         }
 
         impl Family {
-            /// All of them, in the order in which they are asked whose a path is.
+            /// All families, in the order in which they are tried when a path is classified.
             pub const ALL: &[Self] = &[$(Self::$family),+];
 
             fn rules(self) -> &'static dyn Rules {
@@ -62,11 +64,11 @@ macro_rules! families {
 }
 
 families! {
-    /// Fedora, RHEL, SUSE and their kin.
+    /// Fedora, RHEL, SUSE and derivatives.
     Rpm => rpm::Rpm,
-    /// Debian, Ubuntu and what descends from them.
+    /// Debian, Ubuntu and derivatives.
     Deb => deb::Deb,
-    /// Arch Linux and what descends from it.
+    /// Arch Linux and derivatives.
     Arch => arch::Arch,
     /// Alpine Linux.
     Alpine => alpine::Alpine,
@@ -74,81 +76,82 @@ families! {
     Containers => containers::Containers,
     /// Python packages.
     Python => python::Python,
-    /// Flatpaks, and systems that update by OSTree.
+    /// Flatpak applications and OSTree-based systems.
     Ostree => ostree::Ostree,
 }
 
 impl Family {
-    /// The forms of its paths as a Squid is told them: extended regular expressions (POSIX) over the path and query without their escapes. None of
-    /// families that come by HTTPS alone, of which a Squid sees no path.
+    /// Returns POSIX extended regular expressions for Squid that match the unescaped path and query of this family's
+    /// files. Families that use only HTTPS have none, because Squid cannot see their paths.
     pub fn patterns(self) -> &'static [&'static str] {
         self.rules().distribution().map_or(&[], |distribution| distribution.patterns())
     }
 
-    /// How its repositories list their packages, if they have such lists.
+    /// Returns the family's metadata format, if its repositories have package indexes.
     pub fn metadata(self) -> Option<&'static dyn Metadata> {
         self.rules().distribution().map(|distribution| distribution as &dyn Metadata)
     }
 }
 
-/// The rules of one family. Nothing has a default: the compiler asks for all of them, and a family says itself what it does not have.
+/// The rules of one family. No method has a default, so each family must state explicitly what it does not support.
 trait Rules: Sync {
-    /// Classifies a path, if it is one of this family's.
+    /// Classifies a path if it belongs to this family.
     fn classify(&self, place: &Place<'_>) -> Found;
 
-    /// Is a digest in the name of a file always that of its content?
+    /// Returns whether a digest in a file name always matches the file's content.
     fn has_true_digests_in_names(&self) -> bool;
 
-    /// Does the name of a package's file say which version it is? `None` for files that are no packages of this family.
+    /// Returns whether a package's file name includes its version, or `None` if the file is not a package of this
+    /// family.
     fn has_version(&self, file: &str) -> Option<bool>;
 
-    /// The first bytes of its files, by the endings of their names.
+    /// Returns the magic bytes of the family's files, by file name suffix.
     fn beginnings(&self) -> &'static [Beginning];
 
-    /// `None` for a family that no distribution's package manager installs.
+    /// Returns the distribution rules, or `None` if the family is not used by a distribution's package manager.
     fn distribution(&self) -> Option<&'static dyn Distribution>;
 }
 
-/// The rules of a family of distributions, beside those of its metadata.
+/// Additional rules for a family of Linux distributions.
 trait Distribution: Metadata {
-    /// Whether it is a file that machines are installed with.
+    /// Classifies a path as an installer file, if it is one.
     fn installs(&self, place: &Place<'_>) -> Option<Installer>;
 
-    /// The parameter that names nothing in a URL like this, so that it is no part of the key.
+    /// Returns a query parameter that does not affect the content of this URL and is left out of the cache key.
     fn idle_parameter(&self, place: &Place<'_>) -> Option<&'static str>;
 
-    /// Returns a package's name and architecture, by the folder and the name of its file. `None` for other files.
+    /// Extracts a package's name and architecture from its directory and file name. Returns `None` for other files.
     fn called<'f>(&self, folder: &'f str, file: &'f str) -> Option<(&'f str, &'f str)>;
 
-    /// See [`Family::patterns`]. They match what `classify` takes for its own, and next to nothing else.
+    /// See [`Family::patterns`]. The patterns match every path that `classify` accepts, and almost nothing else.
     fn patterns(&self) -> &'static [&'static str];
 
-    /// Its package managers.
+    /// Returns the family's package managers.
     fn clients(&self) -> &'static [Client];
 }
 
-/// A package manager, and how it is set up to ask a node.
+/// A package manager, and how to configure it to use a node.
 #[derive(Debug)]
 pub struct Client {
     /// The command's name.
     pub name: &'static str,
-    /// With the distributions that have it.
+    /// The display name, including the distributions that use this package manager.
     pub title: &'static str,
-    /// Beginnings of the `User-Agent` by which it introduces itself.
+    /// Prefixes of its `User-Agent` header.
     pub agents: &'static [&'static str],
-    /// It closes a connection that no `Connection: keep-alive` says is kept, though HTTP/1.1 keeps it anyhow.
+    /// Whether it closes the connection unless the response has `Connection: keep-alive`, even with HTTP/1.1.
     pub needs_keep_alive: bool,
-    /// After an error it asks the next server that it knows. One that does not has to be redirected there.
+    /// Whether it tries its next server after an error. If not, the node has to redirect it.
     pub falls_back: bool,
-    /// Lines to write by hand, with `{node}` where the node's `HOST:PORT` belongs.
+    /// The lines for manual configuration, with `{node}` as the placeholder for the node's `HOST:PORT`.
     pub by_hand: &'static str,
-    /// Its part of the set-up script, in POSIX shell: functions that begin with its name.
+    /// Its part of the setup script: POSIX shell functions whose names start with `name`.
     pub script: &'static str,
-    /// Programs that the script writes on a client: their names, as the script calls them, and texts.
+    /// The name and source text of each program that the setup script installs on a client.
     pub programs: &'static [(&'static str, &'static str)],
 }
 
-/// All package managers.
+/// Returns the package managers of all families.
 pub fn clients() -> impl Iterator<Item = &'static Client> {
     Family::ALL
         .iter()
@@ -156,96 +159,99 @@ pub fn clients() -> impl Iterator<Item = &'static Client> {
         .flat_map(|distribution| distribution.clients())
 }
 
-/// The package manager that introduces itself so in `User-Agent`.
+/// Returns the package manager that sends this `User-Agent`.
 pub fn client_of(agent: &[u8]) -> Option<&'static Client> {
     clients().find(|client| client.agents.iter().any(|name| agent.starts_with(name.as_bytes())))
 }
 
-/// Endings of names, and the first bytes of files that are called so.
+/// A set of file name suffixes, and the magic bytes with which such files can start.
 type Beginning = (&'static [&'static str], &'static [&'static [u8]]);
 
-/// Reads a root of trust: what it lists.
+/// Parses top-level metadata into the list of files that it references.
 pub type RootReader = fn(&[u8]) -> io::Result<Listing>;
 
-/// How the repositories of a family list their packages: a root, which a client trusts first, and the lists that it names, or one file that is
-/// both.
+/// The metadata format of a family. A repository has top-level metadata, which clients trust first, and the package
+/// indexes that it lists. In some families one file serves both purposes.
 pub trait Metadata: Debug + Sync {
-    /// Stands for the family in the lists that are kept on disk, and never changes.
+    /// Returns the byte that identifies the family in on-disk indexes. It must never change.
     fn letter(&self) -> u8;
 
-    /// Returns the folders that a root of this name in this folder is about; `None` for a file that is no root.
+    /// Returns the directories that this top-level metadata file covers, or `None` if the file is not top-level
+    /// metadata.
     fn root<'u>(&self, folder: &'u str, name: &str) -> Option<Below<'u>>;
 
-    /// May lists write the paths of packages from a folder above the root's on?
+    /// Returns whether package paths in an index can be relative to a directory above the repository's.
     fn may_name_from_above(&self) -> bool;
 
-    /// The reader of a root; `None` where it is itself the list of packages.
+    /// Returns the parser for top-level metadata, or `None` if that file is itself the package index.
     fn root_reader(&self) -> Option<RootReader>;
 
-    /// The place of the signature of a root of this name.
+    /// Returns where the signature of the top-level metadata file `root` is.
     fn signature(&self, root: &str) -> Signed;
 
-    /// Of a file that not every repository has: the root that is read in its place, or without it.
+    /// For an optional file, returns the name of the top-level metadata that clients can use without it.
     fn read_without(&self, name: &str) -> Option<&'static str>;
 
-    /// Reads a list that has been expanded. What is not known of a package is no reason to do without the others.
+    /// Parses a decompressed package index and calls `each` for every package. Missing details of one package do not
+    /// prevent the others from being read.
     ///
     /// # Errors
-    /// It is no such list, or malformed, or `each` fails.
+    /// Fails if the index is malformed or in another format, or if `each` fails.
     fn read(&self, list: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()>;
 
-    /// Which of two versions is newer. The order is total; versions that differ only in how they are written are equal.
+    /// Compares two versions. The order is total, and versions that differ only in notation are equal.
     fn order(&self, a: &str, b: &str) -> Ordering;
 
-    /// Does something that is provided in this version, or without one, stand so to a bound?
+    /// Returns whether a provided `version`, which may be absent, satisfies the comparison with `bound`.
     fn is_within(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool;
 
-    /// Reads what a package needs, as the family's lists write it.
+    /// Parses a package's dependencies in the syntax of the family's indexes.
     fn needs<'t>(&self, text: &'t str) -> Vec<Need<'t>>;
 
-    /// Reads what a package provides, likewise.
+    /// Parses the capabilities that a package provides, in the syntax of the family's indexes.
     fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>>;
 
-    /// Do packages of this architecture fit all machines?
+    /// Returns whether `arch` denotes architecture-independent packages.
     fn is_for_all(&self, arch: &str) -> bool;
 
-    /// Are packages built from those of this architecture?
+    /// Returns whether `arch` denotes source packages.
     fn is_source(&self, arch: &str) -> bool;
 
-    /// The family's name of a processor that Rust's standard library calls `arch`.
+    /// Translates an architecture name from Rust's standard library into the family's name for it.
     fn machine(&self, arch: &'static str) -> &'static str;
 
-    /// Usual names of roots; of each row the first that is there counts.
+    /// Returns the usual names of top-level metadata. In each row, the first name that exists is used.
     fn usual_roots(&self) -> &'static [&'static [&'static str]];
 
-    /// Usual places of repositories below the top of a mirror, `ARCH` being the family's name of the processor and `*` a
-    /// release. Of each row the first that is there counts.
+    /// Returns the usual repository paths on a mirror, where `ARCH` stands for the architecture and `*` for a release.
+    /// In each row, the first path that exists is used.
     fn usual_places(&self) -> &'static [&'static [&'static str]];
 
-    /// Is a folder of this name that of a release, where such lie?
+    /// Returns whether a directory name looks like a release.
     fn is_release(&self, folder: &str) -> bool;
 
-    /// Releases that there may be in this folder now, the newest first, for servers that do not show what they have.
+    /// Guesses the current releases in this directory, newest first, for servers that have no directory listings.
     fn likely_releases(&self, folder: &str, now: Timestamp) -> Vec<String>;
 
-    /// Would a machine with this processor read the list at this path?
+    /// Returns whether a machine with this architecture would read the package index at `path`.
     fn is_read_by(&self, machine: &str, path: &str) -> bool;
 
-    /// The release of the distribution that a repository belongs to, by the folders of its root.
+    /// Derives the distribution release from the directories in the path of the top-level metadata.
     fn release(&self, folders: &[&str]) -> Option<String>;
 
-    /// The package manager's name of this file in a cache of its own, if that is another than the repository's.
+    /// Returns the file name that the package manager uses in its own cache, if that differs from the name in the
+    /// repository.
     fn name_in_cache(&self, package: &Package) -> Option<String>;
 }
 
-/// The place of a root's signature.
+/// Where the signature of top-level metadata is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signed {
-    /// In the root itself.
+    /// The signature is embedded in the metadata file.
     Within,
-    /// In a file beside it, whose name is the root's with this ending.
+    /// The signature is in a separate file, named like the metadata file plus this suffix.
     Beside(&'static str),
-    /// In a form that only the package manager checks.
+    /// The signature has a format that only the package manager verifies.
     ByClients,
 }
 
