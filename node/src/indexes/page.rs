@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn links_of_odd_markup() {
+    fn links_in_unusual_markup_are_rewritten() {
         for (link, led_back) in [
             (
                 r#"<a href="https://files.example.org/a-1.whl#sha256=SHA" data-yanked="">a</a>"#,
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn json_keeps_all_but_its_links() {
+    fn json_page_is_unchanged_except_for_links() {
         let text = r#"{"meta": {"url": "/x"}, "files": [
             {"url": "https:\/\/f.example.org/a-1.whl", "hashes": {"sha256": "SHA", "md5": "1"}, "size": 10.50},
             {"hashes": {}, "url": "../b/a-2.whl", "yanked": "\"url\": {"}], "url": "/y"}"#;

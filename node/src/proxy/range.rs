@@ -176,7 +176,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn fields() {
+    fn range_header_selects_valid_ranges_and_ignores_malformed_ones() {
         for (field, wanted) in [
             ("bytes=0-0", Ranges::One(0..1)),
             ("bytes=5-", Ranges::One(5..100)),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_multipart_body_to_the_byte() {
+    fn multipart_body_has_exact_format_and_length() {
         let content: Vec<u8> = (0..1000).map(|i| b'0' + (i % 10) as u8).collect();
         let (kind, mut parts) = multipart(&[0..2, 5..6], 1000, Some("x/y"), b"seed").unwrap();
         let (length, boundary) = (parts.remaining(), kind.split('=').nth(1).unwrap().to_owned());
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_are_longer_than_the_content_are_no_answer() {
+    fn multipart_body_longer_than_content_is_rejected() {
         let tiny: Vec<_> = (0..256).map(|i| 2 * i..2 * i + 1).collect();
         let length = multipart(&tiny, 1 << 30, None, b"seed").unwrap().1.remaining().unwrap();
         assert!(length < 256 * 128, "{length}");
@@ -277,7 +277,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_more_than_the_content(field in "bytes=[0-9,-]{0,30}", length in 0u64..1000) {
+        fn parsed_ranges_never_exceed_the_content(field in "bytes=[0-9,-]{0,30}", length in 0u64..1000) {
             let ranges = match parse(&field, length) {
                 Ranges::One(range) => vec![range],
                 Ranges::Several(ranges) => ranges,

@@ -153,7 +153,7 @@ mod tests {
     /// A downstream cache compares `Expires` with `Date` and accounts for the age itself (RFC 9111, sections 4.2.1 and
     /// 4.2.3).
     #[test]
-    fn what_says_when_it_ends_says_when_that_was_said() {
+    fn response_with_expires_is_backdated_by_its_age() {
         let dated = |name: &'static str, age| {
             let mut fields = HeaderMap::new();
             fields.insert(DATE, HeaderValue::from_static("Mon, 02 Jan 2023 12:00:00 GMT"));

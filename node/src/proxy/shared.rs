@@ -224,7 +224,7 @@ mod tests {
     use crate::proxy::tests::Lab;
 
     #[tokio::test]
-    async fn what_was_confirmed_since_it_was_looked_up_is_not_asked_for_again() {
+    async fn entry_revalidated_since_lookup_is_not_fetched_again() {
         let lab = Lab::new().await;
         lab.put("/page", 1);
         let (proxy, asked) = (&lab.proxy, lab.asked("/page", HeaderMap::new()));

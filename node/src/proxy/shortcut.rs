@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_cannot_change_the_answer_is_plain() {
+    fn only_plain_get_is_eligible_for_fast_path() {
         let (uri, host) = ("http://example.org/a.deb", ("host", "example.org"));
         assert!(is_plain("GET", uri, &[host]));
         assert!(is_plain(
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_belongs_to_the_node_or_to_a_server() {
+    fn bare_path_takes_authority_from_host_only_on_port_80() {
         for (host, authority) in [
             ("lab1:3142", ""),
             ("[2001:db8::1]:3142", ""),
@@ -364,7 +364,7 @@ mod tests {
     proptest! {
         /// The fast path either parses a target as hyper does, or rejects it.
         #[test]
-        fn a_target_as_it_came_is_the_same_line(
+        fn raw_and_parsed_targets_give_the_same_key(
             target in "(http://|https://|HTTP://|ftp://|//|)[a-z@:.?#\\[\\]]{0,6}(/|\\?|#|//|)[a-z/?#%:@ ]{0,8}",
             fields in prop::collection::vec(("(Host|HOST|user-agent|Accept|Range|Connection|Via)", "[a-z.:]{0,3}|keep-alive"), 0..4),
         ) {

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_that_takes_the_node_for_the_server() {
+    fn bare_path_from_another_proxy_is_resolved_with_host_header() {
         let by_proxy = |host: &'static str, path: &'static str| {
             let fields = [(HOST, HeaderValue::from_static(host)), (VIA, HeaderValue::from_static("1.1 squid"))];
             let (fields, local) = (fields.into_iter().collect(), "192.0.2.1:3142".parse().ok());
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_a_domain() {
+    fn unqualified_host_in_path_is_parsed_as_url() {
         let url = |path| at_short_name(path).map(|url| url.to_string());
         assert_eq!(url("/repo/debian/a?b").as_deref(), Some("http://repo/debian/a?b"));
         assert_eq!(url("/repo//a").as_deref(), Some("http://repo//a"));
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn all_ways_to_name_a_thing() {
+    fn every_supported_target_form_is_parsed() {
         let resource = |url: &str| Ok(Target::Resource(Url::parse(url).unwrap()));
         let own = |path: &str| Ok(Target::Own(path.to_owned()));
         let list = |url: &str, rest: &str| Ok(Target::List { list: Url::parse(url).unwrap(), rest: rest.to_owned() });
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn any_name_may_lead_here_but_not_every_page_is_read_by_it() {
+    fn unknown_host_name_gets_only_pages_for_programs() {
         let by_name = |path: &str| parse("GET", path, &["lab1.example.org:3142"]);
         for path in ["/-/health", "/-/metrics?x", "/-/clients", "/-/proxy.pac", "/-/mirrors/example.org/debian.txt"] {
             assert_eq!(by_name(path), Ok(Target::Own(path.to_owned())));
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn malformed_targets_are_rejected() {
         for (method, uri, hosts) in [
             ("GET", "http://example.org/a", &["a", "b"][..]),
             ("GET", "http://example.org/a", &["a", "a"]),

@@ -121,7 +121,7 @@ fn date(day: u8) -> String {
 }
 
 #[tokio::test]
-async fn what_upstream_has_gone_back_to_is_handed_out_after_a_while() {
+async fn upstream_rollback_is_served_after_hold_back() {
     let lab = Lab::new().await;
     lab.publish(2, &[LIST]);
     assert_eq!((lab.day(ROOT).await, lab.day(LIST).await), (Some(2), Some(2)));
@@ -152,7 +152,7 @@ async fn a_repository_that_became_a_web_page_is_no_longer_called_current() {
 }
 
 #[tokio::test]
-async fn a_part_that_cannot_be_had_holds_a_generation_up_for_a_while() {
+async fn missing_file_delays_new_generation_for_limited_time() {
     let lab = Lab::new().await;
     lab.publish(1, &[LIST, NAMES]);
     for path in [ROOT, LIST, NAMES] {
@@ -180,7 +180,7 @@ async fn a_part_that_cannot_be_had_holds_a_generation_up_for_a_while() {
 }
 
 #[tokio::test]
-async fn who_has_something_of_a_file_gets_nothing_older() {
+async fn client_with_newer_or_partial_copy_gets_no_outdated_bytes() {
     const PACKAGE: &str = "/d/pool/a_1_amd64.deb";
     let lab = Lab::new().await;
     let put = |path: &str, day: u8, body: &str| lab.files.lock().insert(path.to_owned(), (day, body.to_owned()));

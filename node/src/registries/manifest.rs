@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_says_what_it_is() {
+    fn media_type_is_derived_from_manifest_content() {
         for (manifest, kind) in [
             (r#"{"schemaVersion": 2, "mediaType": "a/b+json", "manifests": []}"#, Some("a/b+json")),
             (r#"{"schemaVersion": 2, "manifests": []}"#, Some("application/vnd.oci.image.index.v1+json")),

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn every_client_says_it_its_own_way() {
+    fn registry_is_parsed_from_every_client_form() {
         let hub = format!("https://{HUB_SERVER}/v2/library/a/manifests/latest");
         let other = "https://registry.example.org/v2/team/a/blobs/sha256:0";
         for (path, url) in [
