@@ -220,10 +220,10 @@ impl Fault {
             Refused { .. } => "Connection refused",
             NoConnection { .. } => "No connection",
             Tls { .. } => "TLS failed",
-            NoAnswer { .. } | Stalled { .. } => "No answer in time",
+            NoAnswer { .. } | Stalled { .. } => "No response in time",
             Parent { .. } => "Parent proxy failed",
-            NoMirrors { .. } => "No list of mirrors",
-            Limit { .. } => "Limit of this node reached",
+            NoMirrors { .. } => "Mirror list unavailable",
+            Limit { .. } => "Node limit reached",
             _ => return None,
         })
     }
@@ -272,29 +272,33 @@ impl fmt::Display for Cause {
             NoConnection { address, detail } => write!(f, "no connection to {address}: {detail}"),
             Tls { host, detail } => write!(f, "TLS with {host} failed: {detail}"),
             NoAnswer { host, waited_ms } => {
-                write!(f, "{host} did not answer within {waited_ms} ms")
+                write!(f, "{host} did not respond within {waited_ms} ms")
             }
             Stalled { host, waited_ms } => write!(f, "{host} sent nothing for {waited_ms} ms"),
-            TooSlow { host } => write!(f, "{host} sends too slowly"),
-            Truncated { host, detail } => write!(f, "{host} broke off: {detail}"),
-            Malformed { host, detail } => write!(f, "{host} sent a malformed answer: {detail}"),
+            TooSlow { host } => write!(f, "{host} is sending too slowly"),
+            Truncated { host, detail } => write!(f, "{host} interrupted the transfer: {detail}"),
+            Malformed { host, detail } => write!(f, "{host} sent a malformed response: {detail}"),
             Status { host, status: 508, .. } => {
-                write!(f, "{host} was asked through proxies that lead in a circle (508): look at `[upstream] proxy`")
+                write!(f, "the request for {host} ran into a proxy loop (508). Check `[upstream] proxy`")
             }
-            Status { host, status, .. } => write!(f, "{host} answered {status}"),
-            Changed { host } => write!(f, "{host} has another version now"),
+            Status { host, status, .. } => write!(f, "{host} responded with {status}"),
+            Changed { host } => write!(f, "the file changed on {host} during the download"),
             WrongDigest { host, expected, got } => {
-                write!(f, "{host} sent wrong bytes: the repository names {expected}, they are {got}")
+                write!(
+                    f,
+                    "{host} sent wrong bytes: the repository metadata lists the checksum {expected}, but the \
+                 download has {got}"
+                )
             }
             DestinationForbidden { detail } => write!(f, "not permitted: {detail}"),
             Parent { proxy, detail } => write!(f, "the parent proxy {proxy} failed: {detail}"),
-            NoMirrors { list, detail } => write!(f, "cannot get the list of mirrors of {list}: {detail}"),
-            RedirectLoop { host } => write!(f, "{host} redirects in a circle"),
-            ForwardingLoop { detail } => write!(f, "the request goes in a circle: {detail}"),
-            TooLarge { limit } => write!(f, "larger than the {limit} bytes the cache may hold"),
-            DiskFull { detail } => write!(f, "no room in the cache folder: {detail}"),
-            Disk { detail } => write!(f, "the cache folder failed: {detail}"),
-            Corrupt { object } => write!(f, "the stored object {object} is damaged"),
+            NoMirrors { list, detail } => write!(f, "cannot get the mirror list for {list}: {detail}"),
+            RedirectLoop { host } => write!(f, "{host} redirects in a loop"),
+            ForwardingLoop { detail } => write!(f, "forwarding loop detected: {detail}"),
+            TooLarge { limit } => write!(f, "the file is larger than the cache limit of {limit} bytes"),
+            DiskFull { detail } => write!(f, "not enough disk space in the cache directory: {detail}"),
+            Disk { detail } => write!(f, "I/O error in the cache directory: {detail}"),
+            Corrupt { object } => write!(f, "the cached object {object} is damaged"),
             BadRequest { detail } | LongUrl { detail } => write!(f, "bad request: {detail}"),
             Limit { detail } | Internal { detail } => f.write_str(detail),
         }

@@ -154,16 +154,16 @@ pub enum Why {
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Malformed => "it sent bytes that are no message",
-            Self::Membership => "it sent a membership packet that makes no sense",
-            Self::Inventory => "its inventory contradicts itself",
-            Self::WrongBytes => "it sent wrong bytes of an object",
-            Self::Version => "it speaks no version that this node understands",
-            Self::PutAside => "it misbehaved again and again",
-            Self::Flood => "it sends more than a node has reason to",
-            Self::Silent => "it did not say hello in time",
-            Self::Spare => "there is another connection with it",
-            Self::Myself => "it is this node itself",
+            Self::Malformed => "it sent data that is not a valid message",
+            Self::Membership => "it sent an invalid membership packet",
+            Self::Inventory => "its inventory is inconsistent",
+            Self::WrongBytes => "it sent object data that does not match the digest",
+            Self::Version => "it supports no protocol version that this node supports",
+            Self::PutAside => "it violated the protocol repeatedly",
+            Self::Flood => "it sent excessive traffic",
+            Self::Silent => "it did not complete the handshake in time",
+            Self::Spare => "another connection to this peer already exists",
+            Self::Myself => "the address belongs to this node itself",
             Self::TooMany => "there are too many connections",
         })
     }

@@ -132,9 +132,9 @@ impl fmt::Display for BadToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Prefix => "a site token begins with im1",
-            Self::Length => "a site token has 43 characters: some are missing or too many",
+            Self::Length => "a site token has 43 characters, but this one is shorter or longer",
             Self::Character => "a site token consists of letters and the digits 2 to 7",
-            Self::CheckSum => "the check sum of the site token is wrong: a character was mistyped",
+            Self::CheckSum => "the checksum of the site token is wrong: a character was mistyped",
         })
     }
 }

@@ -285,9 +285,9 @@ impl<'de, const MAX: usize> Deserialize<'de> for FewBytes<MAX> {
 impl fmt::Display for WireError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::TooLong => "a message longer than its kind may be",
-            Self::BadLength => "a message whose length is wrong",
-            Self::BadBody => "a message whose contents make no sense",
+            Self::TooLong => "a message exceeds the size limit for its type",
+            Self::BadLength => "a message has an incorrect length",
+            Self::BadBody => "a message has invalid contents",
         })
     }
 }

@@ -38,7 +38,7 @@ fn what_has_been_at_the_site_before_is_refused() {
         for path in [DEB, "/index.html"] {
             let answer = nodes[0].get_with(&origin.url(path), &[field]);
             assert_eq!(answer.status, 508, "{field} {path}: {}", text(&answer));
-            assert!(text(&answer).contains("in a circle"), "{}", text(&answer));
+            assert!(text(&answer).contains("forwarding loop"), "{}", text(&answer));
             assert!(origin.seen(path).is_empty());
         }
         let tunnel = nodes[0].ask("CONNECT", "example.org:443", "example.org:443", &[field]);
@@ -76,7 +76,7 @@ fn a_node_is_no_proxy_and_no_mirror_of_its_own() {
         node.ask("GET", "/HTTPS///repo.example.org/a_1_all.deb", &address.to_string(), &[]),
     ] {
         assert_eq!(answer.status, 502, "{}", text(&answer));
-        assert!(text(&answer).contains("it is this node itself"), "{}", text(&answer));
+        assert!(text(&answer).contains("belongs to this node itself"), "{}", text(&answer));
     }
     drop(node);
 
@@ -84,7 +84,7 @@ fn a_node_is_no_proxy_and_no_mirror_of_its_own() {
     let mut node = Node::start_at(address, &[&address.to_string()], &itself);
     let answer = node.ask("GET", "/lab/a_1_all.deb", &address.to_string(), &[]);
     assert_eq!(answer.status, 403, "{}", text(&answer));
-    assert!(text(&answer).contains("it is this node itself"), "{}", text(&answer));
+    assert!(text(&answer).contains("belongs to this node itself"), "{}", text(&answer));
     node.stop();
     assert_eq!(asked(&node, "a_1_all.deb"), 1);
 }
@@ -118,10 +118,7 @@ fn two_nodes_that_are_each_others_proxies() {
             // Other content is passed on as it came.
             assert!(matches!(answer.status, 502 | 508), "{target}: {} {}", answer.status, text(&answer));
             let said = text(&answer);
-            assert!(
-                said.contains("circle") || said.contains("answered 502") || said.contains("with 502"),
-                "{target}: {said}"
-            );
+            assert!(said.contains("loop") || said.contains("with 502"), "{target}: {said}");
         }
         nodes.iter_mut().for_each(Node::stop);
         let all: usize = nodes.iter().map(|node| asked(node, "repo.example.org")).sum();

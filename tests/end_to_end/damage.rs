@@ -121,7 +121,7 @@ fn sectors_that_cannot_be_read_end_nothing() {
         done"#;
     node.namespace().shell(spoil, node.dir());
     node.run();
-    for damaged in ["a list of packages is damaged", "the index is damaged"] {
+    for damaged in ["a package index is damaged", "the index is damaged"] {
         assert_eq!(node.log().matches(damaged).count(), 1, "{damaged}: {}", node.log());
     }
     assert!(get(&node, "a").body == body && get(&node, "b").body == body);

@@ -181,7 +181,7 @@ fn a_program_that_keeps_the_port_of_multicast_dns_for_itself_is_noticed() {
     let holder = lan.host(0).within(|| UdpSocket::bind("0.0.0.0:5353").unwrap());
     let mut node = Node::on(lan.host(0), "lab1", "");
     node.run();
-    node.wait_for_words("UDP port 5353 is held by another program");
+    node.wait_for_words("UDP port 5353 is in use by another program");
     let said = examined(&node);
     assert!(said.contains("warn  multicast       another program has exclusive use of UDP port 5353"), "{said}");
     drop(holder);
@@ -197,7 +197,7 @@ fn doctor_hears_a_node_by_udp_and_is_not_taken_for_one() {
     let other = Node::on(lan.host(1), "lab2", "[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n");
     let said = examined(&other);
     assert!(said.contains("UDP to nodes    1 of 1 known addresses respond"), "{said}");
-    assert!(!node.log().contains("let in"), "{}", node.log());
+    assert!(!node.log().contains("was rejected because"), "{}", node.log());
 }
 
 fn said(node: &Node, verb: &str) -> String {
@@ -224,7 +224,11 @@ fn a_node_that_is_alone_says_which_site_is_beside_it() {
     site[1].run();
     site[0].wait_for(|| lan_site::alive(&site[0]) == 2);
     for node in site.iter().chain([&newcomer]) {
-        assert!(!node.log().contains("not let in") && !node.log().contains("is of another site"), "{}", node.log());
+        assert!(
+            !node.log().contains("was rejected because") && !node.log().contains("belongs to another site"),
+            "{}",
+            node.log()
+        );
     }
 }
 

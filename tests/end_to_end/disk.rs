@@ -117,9 +117,9 @@ fn a_full_disk_is_said_once_and_recovered_from() {
 
     node.namespace().shell("dd if=/dev/zero bs=1M of=\"$1\"/filler 2>/dev/null || :", &cache);
     (3..6).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
-    assert_eq!(said(&node, "nothing new is stored, requests are passed on"), 1, "{}", node.log());
+    assert_eq!(said(&node, "new files are served without being cached"), 1, "{}", node.log());
     let (status, reason) = health(&node);
-    assert!(status == 503 && reason.contains("no room in the cache folder"), "{reason}");
+    assert!(status == 503 && reason.contains("not enough disk space in the cache directory"), "{reason}");
     // Stored objects are served, also by a node that is started then.
     for kill in [false, true] {
         if kill {
@@ -132,7 +132,7 @@ fn a_full_disk_is_said_once_and_recovered_from() {
         assert_eq!(origin.sent("_1.deb"), 6 * 300_000, "killed: {kill}");
     }
     fetch(&origin, &node, &name(3), &bodies[3]);
-    assert_eq!(said(&node, "nothing new is stored, requests are passed on"), 2, "once each run: {}", node.log());
+    assert_eq!(said(&node, "new files are served without being cached"), 2, "once each run: {}", node.log());
     // And when the index could not be written in the meantime.
     let purged = node.command(&["purge", &origin.url(&name(0))]).output().unwrap();
     assert!(purged.status.success(), "{purged:?}");
@@ -144,7 +144,7 @@ fn a_full_disk_is_said_once_and_recovered_from() {
     (3..6).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     (3..6).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     assert_eq!(origin.sent("_1.deb"), 10 * 300_000, "they have been stored now");
-    assert_eq!((health(&node).0, said(&node, "what is new is stored again")), (200, 1), "{}", node.log());
+    assert_eq!((health(&node).0, said(&node, "new files are being cached again")), (200, 1), "{}", node.log());
     node.wait_for_objects(5);
 }
 
@@ -181,7 +181,7 @@ fn on_a_full_disk_a_cache_makes_room_of_its_own() {
     node.wait_for_objects(12);
     node.namespace().shell("dd if=/dev/zero bs=4k of=\"$1\"/filler 2>/dev/null || :", &cache);
     (12..16).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
-    assert_eq!((health(&node).0, said(&node, "nothing new is stored")), (200, 0), "{}", node.log());
+    assert_eq!((health(&node).0, said(&node, "new files are served without being cached")), (200, 0), "{}", node.log());
     get(&origin, &node, &name(15), &bodies[15]);
     assert_eq!(origin.sent(&name(15)), 1_000_000, "it has been stored");
     // An evicted object is a miss, also after a kill.
@@ -207,7 +207,7 @@ fn a_disk_that_becomes_read_only_is_passed_by() {
         fetch(&origin, &node, "/b_1.deb", &bodies[1]);
     }
     assert_eq!((origin.sent("/a_1.deb"), origin.sent("/b_1.deb")), (300_000, 600_000), "{}", node.log());
-    assert_eq!(said(&node, "nothing new is stored, requests are passed on"), 1, "{}", node.log());
+    assert_eq!(said(&node, "new files are served without being cached"), 1, "{}", node.log());
     assert!(health(&node).1.contains("Read-only file system"), "{:?}", health(&node));
     node.namespace().shell("umount -l \"$1\"", &cache);
     for _ in 0..2 {
@@ -288,7 +288,7 @@ fn a_disk_that_is_unmounted_is_waited_for() {
     assert_eq!(origin.sent("/b_1.deb"), 600_000, "it is passed on");
     assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 0, "nothing is written to the disk beneath");
     let (status, reason) = health(&node);
-    assert!(status == 503 && reason.contains("is not mounted any more"), "{reason}");
+    assert!(status == 503 && reason.contains("is no longer mounted"), "{reason}");
     // Another one will do.
     node.namespace().mount_memory(&cache, "size=32m");
     (0..2).for_each(|_| fetch(&origin, &node, "/b_1.deb", &bodies[1]));
@@ -326,7 +326,7 @@ fn a_disk_that_maps_no_files_is_read() {
     node.wait_for(|| namespace.path(&cache).join("mounted").exists());
     let mut node = node.inside(namespace);
     node.run();
-    assert_eq!(said(&node, "maps no files"), 1, "{}", node.log());
+    assert_eq!(said(&node, "does not support memory mapping"), 1, "{}", node.log());
     let sizes = [3000, 50_000, 100_000, 3_000_000];
     let name = |size: usize| format!("/p{size}_1.deb");
     sizes.iter().for_each(|size| origin.put(&name(*size), Page::new(content(1, *size))));

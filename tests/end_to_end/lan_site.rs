@@ -112,7 +112,7 @@ fn two_sites_on_one_lan_do_not_mix() {
     let id = |node: &Node| node.status()["site"]["id"].as_str().unwrap().to_owned();
     assert!(id(&nodes[0]) == id(&nodes[1]) && id(&nodes[2]) == id(&nodes[3]) && id(&nodes[0]) != id(&nodes[2]));
     // Another site's announcement is not even followed.
-    assert!(nodes.iter().all(|node| !node.log().contains("was not let in")));
+    assert!(nodes.iter().all(|node| !node.log().contains("was rejected because")));
 }
 
 /// Returns a counter of the node's.
@@ -131,7 +131,7 @@ fn a_foreign_token_is_kept_out_of_a_lan() {
     let seeds = format!("[site]\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let stranger = start(&lan, 2, &other, &seeds);
     site[0].wait_for(|| counted(&site[0], "imirror_handshakes_refused_total ") >= 3);
-    assert_eq!(site[0].log().matches("was not let in").count(), 1, "said once");
+    assert_eq!(site[0].log().matches("was rejected because").count(), 1, "said once");
     // It reads nothing, and nothing is read of it.
     one_serves_what_another_has(&site, &origin);
     let body = content(1, 2_000_000);
@@ -162,10 +162,10 @@ fn who_sends_wrong_bytes_on_a_lan_is_found_out_before_a_client_sees_one() {
     let answer = fetch(&lan, (lan.host(0).address(), 3142).into(), &url).unwrap();
     assert!(answer.complete && answer.body == body);
     assert_eq!(origin.seen(RPM).len(), 1, "the rest came from upstream, in the same answer");
-    site[0].wait_for_words("a node misbehaves: it sent wrong bytes of an object");
+    site[0].wait_for_words("a peer violated the protocol: it sent object data that does not match the digest");
     assert_eq!(counted(&site[0], "imirror_misbehaved_total "), 1);
     assert!(site[1].get(&url).body == body);
-    let said = |node: &Node| node.log().matches("a node misbehaves").count();
+    let said = |node: &Node| node.log().matches("a peer violated the protocol").count();
     assert!(said(&site[0]) == 1 && said(&site[1]) <= 1);
 }
 
@@ -371,7 +371,7 @@ fn where_udp_does_not_pass_each_node_serves_alone_and_without_delay() {
     let origin = origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let site: Vec<Node> = (0..2).map(|place| start(&lan, place, TOKEN, &seeds)).collect();
-    site[1].wait_for_words("answers by TCP but not by UDP");
+    site[1].wait_for_words("responds over TCP but not over UDP");
     let url = origin.url(RPM);
     origin.put(RPM, Page::new(content(1, 500_000)));
     for node in &site {
@@ -380,7 +380,7 @@ fn where_udp_does_not_pass_each_node_serves_alone_and_without_delay() {
         assert_eq!(alive(node), 1);
     }
     assert_eq!(origin.seen(RPM).len(), 2, "each by itself");
-    assert_eq!(site[1].log().matches("answers by TCP but not by UDP").count(), 1, "said once");
+    assert_eq!(site[1].log().matches("responds over TCP but not over UDP").count(), 1, "said once");
     let examined = site[1].command(&["doctor"]).output().unwrap();
     let said = String::from_utf8_lossy(&examined.stdout).into_owned();
     assert!(said.contains(&format!("{}:3142 responds over TCP but not over UDP", lan.host(0).address())), "{said}");

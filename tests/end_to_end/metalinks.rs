@@ -68,7 +68,7 @@ fn a_metalinks_mirrors_stand_in_for_each_other_and_the_list_is_kept_fresh() {
     // A list that is of no use, or not to be had, changes nothing.
     lists.put(LIST, Page::new(b"<html>Log in</html>".to_vec()));
     node.signal("-HUP");
-    node.wait_for_words("it names no mirror");
+    node.wait_for_words("the list contains no HTTP or HTTPS repository mirror");
     assert_eq!(mirrors(&node), [three.as_str()]);
     lists.put(LIST, metalink(&[two]).with(Trouble::Status(503)));
     node.stop();

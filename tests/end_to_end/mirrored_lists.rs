@@ -205,7 +205,7 @@ fn a_package_of_an_unknown_mirror_is_known_by_its_content() {
     assert!(node.get(&two.url(&rpm)).body == package);
     node.wait_for(|| {
         let said = node.command(&["lookup", &one.url(&rpm)]).output().unwrap().stdout;
-        String::from_utf8_lossy(&said).contains("serve it from the store")
+        String::from_utf8_lossy(&said).contains("serve it from the cache")
     });
     assert!(node.get(&one.url(&rpm)).body == package);
     assert_eq!(one.sent(".rpm"), 0);

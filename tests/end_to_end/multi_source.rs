@@ -128,5 +128,5 @@ fn one_that_lies_is_stood_in_for() {
     let scene = Scene::slow(lan, origin, url, body, vec![holder, asker]);
     let client = scene.client();
     scene.goes_well(client);
-    scene.asker().wait_for_words("a node misbehaves: it sent wrong bytes of an object");
+    scene.asker().wait_for_words("a peer violated the protocol: it sent object data that does not match the digest");
 }

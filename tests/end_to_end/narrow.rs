@@ -73,7 +73,7 @@ fn what_nodes_say_gets_through_while_content_fills_the_cable() {
         assert!(got.load(Ordering::Relaxed) < READERS * SIZE, "the content was still on its way");
     });
     assert!(
-        site.iter().all(|node| alive(node) == 3 && !node.log().contains("a node has gone")),
+        site.iter().all(|node| alive(node) == 3 && !node.log().contains("a node has left")),
         "nobody was taken for dead"
     );
     assert!((0..READERS).all(|n| origin.seen(&path(n)).len() == 1));
@@ -93,7 +93,7 @@ fn a_path_that_takes_small_packets_only_is_no_trouble() {
     let (url, body) = stored(&site, &origin, RPM, 5_000_000, 1);
     assert!(site[1].get(&url).body == body && site[2].get(&url).body == body);
     assert_eq!(origin.sent(RPM), body.len());
-    assert!(site.iter().all(|node| alive(node) == 3 && !node.log().contains("a node has gone")));
+    assert!(site.iter().all(|node| alive(node) == 3 && !node.log().contains("a node has left")));
 }
 
 #[test]

@@ -172,7 +172,7 @@ fn a_node_that_cannot_start_says_why_and_what_to_do() {
 
     let node = fresh();
     std::fs::write(node.dir().join("cache"), "").unwrap();
-    expect(&node, &["/cache", "not a folder", "`cache_dir`"], 1);
+    expect(&node, &["/cache", "not a directory", "`cache_dir`"], 1);
 
     let node = fresh();
     std::fs::write(node.dir().join("state"), "").unwrap();
@@ -183,7 +183,7 @@ fn a_node_that_cannot_start_says_why_and_what_to_do() {
     let cache = node.dir().join("cache");
     std::fs::create_dir(&cache).unwrap();
     std::fs::set_permissions(&cache, std::fs::Permissions::from_mode(0o500)).unwrap();
-    expect(&node, &["/cache", "Permission denied", "give it to the user that runs imirror", "`cache_dir`"], 1);
+    expect(&node, &["/cache", "Permission denied", "make the user that runs imirror its owner", "`cache_dir`"], 1);
 
     let node = fresh();
     let cache = node.dir().join("cache");

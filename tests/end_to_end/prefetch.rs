@@ -417,7 +417,7 @@ fn what_a_client_has_kept_is_imported_once_it_is_checked() {
         ),
         "{text}"
     );
-    assert!(code == 4 && text.contains("bad_1_amd64.deb: it is not what"), "{text}");
+    assert!(code == 4 && text.contains("bad_1_amd64.deb: the file does not match"), "{text}");
     assert_eq!(get(&node, &origin, "vlc", 1), packages[0].body);
     assert_eq!(origin.sent("vlc_1_amd64.deb"), 0);
     assert_eq!(get(&node, &origin, "bad", 1), packages[2].body);

@@ -95,7 +95,7 @@ fn what_a_digest_names_is_one_object_everywhere() {
     for rest in ["manifests/1", &format!("manifests/{manifest}"), &format!("blobs/{digest}")] {
         let refused = get(&node, &one, &format!("lab/secret/{rest}"));
         assert_eq!((refused.status, refused.field("www-authenticate")), (404, None), "{rest}");
-        assert!(reason(&refused).contains("without an account"), "{}", reason(&refused));
+        assert!(reason(&refused).contains("requires an account"), "{}", reason(&refused));
     }
     assert_eq!(get(&node, &one, "lab/nothing/manifests/1").status, 404);
 }
@@ -201,7 +201,7 @@ fn a_registry_that_has_had_enough_is_left_alone_by_the_whole_site() {
     for node in &nodes {
         let health = node.ask("GET", "/-/api/health", &node.address(), &[]).body;
         let health = String::from_utf8_lossy(&health);
-        assert!(health.contains("answered 429"), "{health}");
+        assert!(health.contains("responded with 429"), "{health}");
     }
 }
 

@@ -118,7 +118,7 @@ fn what_is_purged_by_any_of_its_urls_is_gone_under_all() {
         }
         assert_eq!(one.sent(".deb") + two.sent(".deb"), fetched * body.len(), "before {url} is purged");
         let looked_up = node.command(&["lookup", url]).output().unwrap();
-        assert!(String::from_utf8_lossy(&looked_up.stdout).contains("serve it from the store"), "{looked_up:?}");
+        assert!(String::from_utf8_lossy(&looked_up.stdout).contains("serve it from the cache"), "{looked_up:?}");
         let purged = node.command(&["purge", url]).output().unwrap();
         assert!(purged.stdout.starts_with(b"1 "), "{url}: {purged:?}");
     }
@@ -306,7 +306,7 @@ fn a_corrupt_mirror_is_found_out_and_avoided() {
     let first = get(&node, &bad, "large");
     assert!(first.body.len() < large.len(), "{} bytes", first.body.len());
     assert!(get(&node, &bad, "large").body == large);
-    assert!(node.log().contains("a server sends wrong bytes"), "{}", node.log());
+    assert!(node.log().contains("a server sent wrong bytes"), "{}", node.log());
     // From now on the other one is asked first.
     assert!(get(&node, &bad, "next").body == next);
     assert_eq!((bad.sent("next_1_amd64.deb"), good.sent("next_1_amd64.deb")), (0, next.len()));
@@ -397,7 +397,7 @@ fn malformed_metadata_is_passed_on_as_it_came() {
     assert!(node.get(&origin.url(RELEASE)).body == release && node.get(&origin.url(LIST)).body == list);
     assert!(get(&node, &origin, "hello").body == body);
     node.wait_for(|| node.status()["errors"][0]["what"] == origin.url(RELEASE));
-    assert!(node.log().contains("metadata cannot be read"));
+    assert!(node.log().contains("cannot parse the metadata"));
     // Nor are bytes that are no text at all.
     origin.put(RELEASE, Page::new(content(1, 100_000)));
     assert_eq!(node.get_with(&origin.url(RELEASE), &["Cache-Control: max-age=0"]).body, content(1, 100_000));

@@ -76,7 +76,7 @@ fn what_is_fresh_is_not_asked_for_again() {
     assert_eq!(origin.seen(PAGE).len(), 1);
     let lookup = node.command(&["lookup", &url]).output().unwrap();
     let words = String::from_utf8(lookup.stdout).unwrap();
-    assert!(words.contains("serve it from the store without asking upstream"), "{words}");
+    assert!(words.contains("serve it from the cache without contacting upstream"), "{words}");
     // An origin without a clock, which says only when it ends.
     origin.put("/expires", page("x", "Expires: Fri, 01 Jan 2100 00:00:00 GMT").without_validators());
     assert_eq!(times_asked(&origin, &node, "/expires", 3), 1);

@@ -121,7 +121,7 @@ fn a_foreign_token_is_kept_out() {
         .with_variable("IMIRROR_NAME", "stranger")
         .with_variable("IMIRROR_SITE_SEEDS", site[0].address());
     stranger.run();
-    site[0].wait_for_words("was not let in");
+    site[0].wait_for_words("was rejected because");
     assert_eq!((alive(&site[0]), alive(&stranger)), (2, 1));
     // It tries again and again, and is complained of once.
     let refused = || {
@@ -131,7 +131,7 @@ fn a_foreign_token_is_kept_out() {
         line.unwrap().parse::<u64>().unwrap()
     };
     site[0].wait_for(|| refused() >= 3);
-    assert_eq!(site[0].log().matches("was not let in").count(), 1);
+    assert_eq!(site[0].log().matches("was rejected because").count(), 1);
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn a_wrong_byte_of_a_peer_reaches_no_client() {
         let answer = site[0].get(&url);
         assert!(answer.complete && answer.body == body, "{at}");
         assert_eq!(origin.seen(RPM).len(), 1, "{at}: the rest came from upstream, in the same answer");
-        site[0].wait_for_words("a node misbehaves: it sent wrong bytes of an object");
+        site[0].wait_for_words("a peer violated the protocol: it sent object data that does not match the digest");
         // The other learns by itself, or from the first; its client gets right bytes all the same.
         assert!(site[1].get(&url).body == body, "{at}");
     }

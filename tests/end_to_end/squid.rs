@@ -303,12 +303,12 @@ fn a_squid_that_blocks_packages_is_named_with_what_to_ask_for() {
     origin.put("/blocked", Page::new(html.to_vec()).saying("Content-Type: text/html"));
     let node = Node::start(&[origin.address()], &format!("proxy = \"http://{}\"\n", squid.address()));
     let said = |verb: &[&str]| String::from_utf8(node.command(verb).output().unwrap().stdout).unwrap();
-    let remedy = "ask its administrator to permit this machine packages from 127.0.0.1";
+    let remedy = "ask the proxy's administrator to allow this machine to download packages from 127.0.0.1";
     let page = format!("deny_info 302:{} blocked\n", origin.url("/blocked"));
     let block = "acl blocked urlpath_regex \\.deb$\nhttp_access deny blocked\n";
     for (lines, status, why) in [
-        (block.to_owned(), 403, "its rules forbid it (403)"),
-        (format!("{block}{page}"), 200, "a web page has come instead of a package (200)"),
+        (block.to_owned(), 403, "its access rules deny the request (403)"),
+        (format!("{block}{page}"), 200, "received a web page instead of a package (200)"),
         (String::new(), 200, ""),
     ] {
         squid.configure(&format!("{lines}http_access allow localhost\n"));

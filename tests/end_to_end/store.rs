@@ -140,7 +140,10 @@ fn two_nodes_never_share_a_folder_and_wrong_settings_are_named() {
     let (_origin, node) = pair();
     let second = node.command(&["run"]).env("IMIRROR_LISTEN", "127.0.0.1:0").output().unwrap();
     let text = String::from_utf8(second.stderr).unwrap();
-    assert!(!second.status.success() && text.contains("another imirror uses the cache folder"), "{text}");
+    assert!(
+        !second.status.success() && text.contains("another imirror process is using the cache directory"),
+        "{text}"
+    );
     let other = node.dir().join("other-cache");
     let mut third = node.command(&["run"]);
     third.env("IMIRROR_LISTEN", "127.0.0.1:0").env("IMIRROR_CACHE_DIR", other);

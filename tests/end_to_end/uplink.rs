@@ -71,8 +71,8 @@ fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_store
     let trusted = Authority::default();
     let file = bundle(&[&trusted]);
     let troubles = [
-        (trusted.server(ADDRESS, (2000, 2001)), "certificate expired", "has to renew the certificate"),
-        (trusted.server("other.example.org", YEARS), "other.example.org", "ask for it by a name that"),
+        (trusted.server(ADDRESS, (2000, 2001)), "certificate expired", "must renew the certificate"),
+        (trusted.server("other.example.org", YEARS), "other.example.org", "use a host name that"),
         (Authority::default().server(ADDRESS, YEARS), "UnknownIssuer", "SSL_CERT_FILE"),
     ];
     for (identity, what, advice) in troubles {
@@ -259,7 +259,7 @@ fn squid_refuses_a_wrong_password_and_so_does_the_node() {
     let file = bundle(&[&authority]);
     let squid = Squid::start("lab", "secret");
     let allow = [plain.address(), secure.address()];
-    for (who, wants) in [("lab:wrong@", "refuses the user and password"), ("", "USER:PASSWORD")] {
+    for (who, wants) in [("lab:wrong@", "rejected the user name and password"), ("", "USER:PASSWORD")] {
         let node = trusting(file.path(), &allow, &format!("proxy = \"http://{who}{}\"\n", squid.address()));
         for origin in [&plain, &secure] {
             let text = failure(node.get(&origin.url(DEB)), 502);

@@ -144,11 +144,11 @@ impl Node {
     }
 
     fn wait_for_scan(&self) {
-        while !std::fs::read_to_string(&self.log).unwrap().contains("folder has been read") {
+        while !std::fs::read_to_string(&self.log).unwrap().contains("scanned the cache directory") {
             std::thread::sleep(Duration::from_millis(100));
         }
         let log = std::fs::read_to_string(&self.log).unwrap();
-        println!("scan: {}", log.lines().find(|line| line.contains("has been read")).unwrap());
+        println!("scan: {}", log.lines().find(|line| line.contains("scanned the cache directory")).unwrap());
     }
 
     fn tell_memory(&self, when: &str) {

@@ -48,12 +48,14 @@ const INCOMING_MAX: usize = 256;
 pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<Noise>) -> anyhow::Result<Endpoint> {
     let (socket, buffer) = net::bind_udp(address, SOCKET_BUFFER).with_context(|| {
         format!(
-            "cannot use UDP at {address}: is another program there? Nodes talk to each other on the port of `listen`"
+            "cannot use UDP at {address}. Check whether another program is using the port; nodes communicate \
+             over UDP on the `listen` port"
         )
     })?;
     if buffer < SOCKET_BUFFER {
         tracing::info!(
-            "the kernel gives UDP sockets {} KiB of buffer only, transfers between nodes are faster with more: sysctl -w net.core.rmem_max={SOCKET_BUFFER} net.core.wmem_max={SOCKET_BUFFER}",
+            "the kernel limits UDP socket buffers to {} KiB. For faster transfers between nodes, run: sysctl \
+             -w net.core.rmem_max={SOCKET_BUFFER} net.core.wmem_max={SOCKET_BUFFER}",
             buffer >> 10
         );
     }

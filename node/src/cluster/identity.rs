@@ -64,14 +64,14 @@ impl Identity {
             Ok(bytes) => KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(bytes), &PKCS_ED25519)
                 .map_err(|_| {
                     anyhow!(
-                        "{} is no Ed25519 key: remove it, and this node comes back under a new identity",
+                        "{} is not a valid Ed25519 key. Remove the file to start this node with a new identity",
                         path.display()
                     )
                 })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let key = KeyPair::generate_for(&PKCS_ED25519).context("no key could be made")?;
+                let key = KeyPair::generate_for(&PKCS_ED25519).context("cannot generate a key")?;
                 write_private(&path, &key.serialize_der())
-                    .with_context(|| format!("cannot keep this node's key in {}", path.display()))?;
+                    .with_context(|| format!("cannot save this node's key in {}", path.display()))?;
                 key
             }
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
@@ -176,7 +176,10 @@ fn describe(params: &mut CertificateParams, name: &str) {
 pub fn new_token() -> anyhow::Result<Token> {
     let mut secret = [0; 20];
     let provider: CryptoProvider = rustls::crypto::ring::default_provider();
-    provider.secure_random.fill(&mut secret).map_err(|_| anyhow!("the system gives no random numbers"))?;
+    provider
+        .secure_random
+        .fill(&mut secret)
+        .map_err(|_| anyhow!("cannot get random numbers from the operating system"))?;
     Ok(Token::from_entropy(secret))
 }
 
@@ -193,11 +196,11 @@ pub fn token_file(state_dir: &Path) -> PathBuf {
 pub fn keep_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Result<()> {
     let path = token_file(state_dir);
     if !replace && path.exists() {
-        bail!("{} holds a site's token already: add --force to leave that site", path.display());
+        bail!("{} already contains a site token. Add --force to leave that site", path.display());
     }
-    std::fs::create_dir_all(state_dir).with_context(|| format!("cannot make {}", state_dir.display()))?;
+    std::fs::create_dir_all(state_dir).with_context(|| format!("cannot create {}", state_dir.display()))?;
     write_private(&path, format!("{}\n", token.spelled()).as_bytes())
-        .with_context(|| format!("cannot keep the token in {}", path.display()))
+        .with_context(|| format!("cannot save the token in {}", path.display()))
 }
 
 /// Atomically writes a file that only its owner can read. When run as root, gives the file to the owner of its
@@ -392,7 +395,7 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&path, b"nonsense").unwrap();
         let error = Identity::load(folder.path(), &token(1)).err().unwrap().to_string();
-        assert!(error.contains("node.key") && error.contains("remove it"), "{error}");
+        assert!(error.contains("node.key") && error.contains("Remove the file"), "{error}");
     }
 
     #[test]

@@ -120,12 +120,12 @@ pub(super) fn is_of_another_site(error: &anyhow::Error) -> bool {
 async fn greet(connection: Connection) -> anyhow::Result<Newcomer> {
     let certificates = connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
     let peer = certificates.and_then(|chain| node_of(chain.first()?));
-    let peer = peer.ok_or_else(|| anyhow::anyhow!("it has no certificate"))?;
+    let peer = peer.ok_or_else(|| anyhow::anyhow!("the peer presented no certificate"))?;
     let mut send = connection.open_uni().await?;
     send.set_priority(CONTROL_PRIORITY)?;
     send.write_all(&[CONTROL]).await?;
     let mut receive = connection.accept_uni().await?;
-    anyhow::ensure!(receive.read_u8().await? == CONTROL, "its first stream is not for control");
+    anyhow::ensure!(receive.read_u8().await? == CONTROL, "the peer's first stream is not a control stream");
     Ok(Newcomer { peer, connection, control: (send, receive) })
 }
 
@@ -168,8 +168,8 @@ impl Link {
             Lane::Stream => frame,
         };
         if let Err(mpsc::error::TrySendError::Full(_)) = self.frames.try_send(frame) {
-            tracing::warn!(address = %self.connection.remote_address(), "a node does not take what it is sent; disconnected");
-            self.connection.close(VarInt::from_u32(1), b"it does not take what it is sent");
+            tracing::warn!(address = %self.connection.remote_address(), "disconnected a peer that is not reading its messages");
+            self.connection.close(VarInt::from_u32(1), b"the peer is not reading its messages");
         }
     }
 

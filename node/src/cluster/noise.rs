@@ -109,7 +109,9 @@ impl Noise {
             return false;
         }
         if self.packets.fetch_add(1, Ordering::Relaxed) == 0 {
-            tracing::info!("UDP packets come that are of no node, the first from {from}; they are dropped and counted");
+            tracing::info!(
+                "dropping and counting UDP packets that do not come from a node; the first came from {from}"
+            );
         }
         true
     }

@@ -112,7 +112,7 @@ impl Site {
     pub fn open(identity: &Identity, profile: Profile, clock: &Clock) -> Self {
         let noise = Arc::default();
         let endpoint = endpoint::open(identity, profile.listen, &noise)
-            .inspect_err(|error| tracing::error!("{error:#}; this node serves clients, and is alone"))
+            .inspect_err(|error| tracing::error!("{error:#}; this node serves clients without peers"))
             .ok();
         let config = Config {
             name: profile.name.clone(),
@@ -337,7 +337,7 @@ impl Site {
         if let Some(endpoint) = &self.0.endpoint {
             // Give the `Bye` messages time to be sent before the connections close.
             tokio::time::sleep(Duration::from_millis(50)).await;
-            endpoint.close(0u32.into(), b"this node stops");
+            endpoint.close(0u32.into(), b"this node is shutting down");
             let _ = tokio::time::timeout(Duration::from_millis(500), endpoint.wait_idle()).await;
         }
     }

@@ -165,7 +165,7 @@ impl Site {
             }
             Ok(reply) => Some((call, reply)),
             Err(trouble) => {
-                tracing::debug!(%trouble, "asked in vain");
+                tracing::debug!(%trouble, "a request to a peer failed");
                 call.failed(&trouble);
                 None
             }

@@ -137,7 +137,7 @@ where
         list: list.is_none(),
         spans: Few::of(question.spans.iter().copied()),
     };
-    debug_assert!(question.spans.len() <= SPANS_MAX, "more spans than fit a request");
+    debug_assert!(question.spans.len() <= SPANS_MAX, "too many ranges for one request");
     let mut source = Source { peer, stream, buffer: BytesMut::new(), patience: patience.first_byte };
     source.send(&get.encode()).await?;
     let answer = source.answer().await?;
@@ -147,14 +147,14 @@ where
         Answer::Busy => Ok(Reply::Busy),
         Answer::Finished(finished) => {
             if known.is_some_and(|object| object.0 != finished.object) {
-                return Err(source.wrong("another object than was asked for"));
+                return Err(source.wrong("a different object from the one requested"));
             }
             if question.want == Want::Head {
                 return Ok(Reply::Head(finished));
             }
             let list = match list {
                 Some(list) if list.size() == finished.size => list,
-                Some(_) => return Err(source.wrong("another size than the object has")),
+                Some(_) => return Err(source.wrong("an incorrect object size")),
                 None => Arc::new(source.list(&finished).await?),
             };
             let groups = groups_of(&question.spans, finished.size).into();
@@ -166,7 +166,7 @@ where
             let left = span.start..span.end.min(growing.total.unwrap_or(u64::MAX));
             Ok(Reply::Growing(Following { source, growing, first: span.start, left, end: None }))
         }
-        _ => Err(source.wrong("an answer out of its turn")),
+        _ => Err(source.wrong("a response out of sequence")),
     }
 }
 
@@ -190,7 +190,7 @@ impl<S: AsyncRead + Unpin> Incoming<S> {
         let length = usize::try_from((self.finished.size - start).min(GROUP)).unwrap_or(0);
         self.source.fill(length).await?;
         if !self.list.is_right(index, &self.source.buffer[..length]) {
-            return Err(self.source.wrong("bytes that are not the object's"));
+            return Err(self.source.wrong("data that does not match the object's digest"));
         }
         let group = self.source.buffer.split_to(length).freeze();
         if let Some(groups) = self.groups.front_mut() {
@@ -218,7 +218,7 @@ impl<S: AsyncRead + Unpin> Following<S> {
                 Heard::Piece(bytes) => {
                     let start = self.left.start;
                     if bytes.len() as u64 > self.left.end.saturating_sub(start) {
-                        return Err(self.source.wrong("more than was asked for"));
+                        return Err(self.source.wrong("more data than was requested"));
                     }
                     self.left.start += bytes.len() as u64;
                     return Ok(Some((start, bytes)));
@@ -231,12 +231,12 @@ impl<S: AsyncRead + Unpin> Following<S> {
                     let long = size.is_some_and(|size| self.left.start > size.max(self.first));
                     // If the size is unknown, the transfer can end only at the end of the requested range.
                     if contradicts || long || (short && !self.left.is_empty()) {
-                        return Err(self.source.wrong("an end before the end, or after it"));
+                        return Err(self.source.wrong("an end marker at the wrong position"));
                     }
                     self.end = Some(object.map(|(object, size)| (ObjectId(object), size)));
                 }
                 Heard::Said(Answer::BrokenOff) => return Err(self.source.trouble(What::Broken)),
-                Heard::Said(_) => return Err(self.source.wrong("an answer out of its turn")),
+                Heard::Said(_) => return Err(self.source.wrong("a response out of sequence")),
             }
         }
         Ok(None)
@@ -301,7 +301,7 @@ impl<S: AsyncRead + Unpin> Source<S> {
             match self.hear().await? {
                 Heard::Said(answer) => return Ok(answer),
                 Heard::Piece(bytes) if bytes.is_empty() => {}
-                Heard::Piece(_) => return Err(self.wrong("an answer out of its turn")),
+                Heard::Piece(_) => return Err(self.wrong("a response out of sequence")),
             }
         }
     }
@@ -315,7 +315,7 @@ impl<S: AsyncRead + Unpin> Source<S> {
                 match wire::header(&self.buffer[..head]) {
                     Ok(Some(header)) => break header,
                     Ok(None) => head += 1,
-                    Err(_) => return Err(self.wrong("a frame with a wrong length")),
+                    Err(_) => return Err(self.wrong("a frame with an invalid length")),
                 }
             };
             let length = header.head + header.body;
@@ -327,7 +327,7 @@ impl<S: AsyncRead + Unpin> Source<S> {
             match Answer::decode(&frame) {
                 Ok(Some(answer)) => return Ok(Heard::Said(answer)),
                 Ok(None) => {}
-                Err(_) => return Err(self.wrong("an answer that makes no sense")),
+                Err(_) => return Err(self.wrong("an invalid response")),
             }
         }
     }
@@ -344,7 +344,8 @@ impl<S: AsyncRead + Unpin> Source<S> {
             values.extend_from_slice(self.buffer.split_to(step).as_chunks::<32>().0);
             left -= step;
         }
-        GroupList::new(object, finished.size, values).ok_or_else(|| self.wrong("a list that is not the object's"))
+        GroupList::new(object, finished.size, values)
+            .ok_or_else(|| self.wrong("a hash list that does not match the object"))
     }
 }
 
@@ -373,7 +374,7 @@ impl fmt::Display for Trouble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.what {
             What::Stalled(waited) => write!(f, "the peer {:?} sent nothing for {waited:?}", self.peer),
-            What::Broken => write!(f, "the peer {:?} broke off", self.peer),
+            What::Broken => write!(f, "the peer {:?} interrupted the transfer", self.peer),
             What::Wrong(what) => write!(f, "the peer {:?} sent {what}", self.peer),
         }
     }

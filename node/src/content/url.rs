@@ -27,13 +27,13 @@ pub struct Url {
 pub enum BadUrl {
     #[error("the scheme is neither http nor https")]
     Scheme,
-    #[error("user names and passwords in a URL are not accepted")]
+    #[error("user names and passwords are not allowed in a URL")]
     UserInfo,
     #[error("the host name is missing or malformed")]
     Host,
     #[error("the port is malformed")]
     Port,
-    #[error("the path has characters that a URL cannot have")]
+    #[error("the path contains characters that are not allowed in a URL")]
     Path,
     #[error("the URL is longer than 16 KiB")]
     TooLong,

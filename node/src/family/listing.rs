@@ -57,7 +57,7 @@ impl Listing {
     /// Fails if the listing already has `FILES_MAX` files.
     pub(super) fn add(&mut self, path: String, promise: Promise, is_list: bool) -> io::Result<()> {
         if self.files.len() >= FILES_MAX {
-            return Err(bad("it names more files than any repository has"));
+            return Err(bad("the metadata lists too many files"));
         }
         if is_list {
             self.lists.push(path.clone());
@@ -105,9 +105,9 @@ pub(crate) fn signed_text(bytes: &[u8]) -> io::Result<&[u8]> {
     };
     let head = [&b"\n\n"[..], b"\n\r\n"].iter().filter_map(|blank| find(blank, 0).map(|at| at + blank.len())).min();
     let (Some(start), Some(end)) = (head, find(b"\n-----BEGIN PGP SIGNATURE-----", 0)) else {
-        return Err(bad("the signature is not whole"));
+        return Err(bad("the signature is incomplete"));
     };
-    bytes.get(start..end).ok_or_else(|| bad("the signature is not whole"))
+    bytes.get(start..end).ok_or_else(|| bad("the signature is incomplete"))
 }
 
 /// Returns the first directory name that looks like a release number, such as `41`, `v3.20` or `9-stream`, up to any

@@ -63,7 +63,7 @@ pub(crate) fn bad(what: impl Into<String>) -> io::Error {
 pub(super) fn checked_path(path: &str) -> io::Result<String> {
     let short = shortest(path);
     if short.is_empty() || short.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
-        return Err(bad(format!("the path {path:?} leads out of the repository")));
+        return Err(bad(format!("the path {path:?} points outside the repository")));
     }
     Ok(short)
 }
@@ -75,7 +75,7 @@ pub(super) fn checked_package_path(path: &str) -> io::Result<String> {
     let above = &short[..short.len() - below.len()];
     match above.len() <= ABOVE_MAX * ABOVE.len() {
         true => Ok(format!("{above}{}", checked_path(below)?)),
-        false => Err(bad(format!("the path {path:?} leads out of any repository"))),
+        false => Err(bad(format!("the path {path:?} points outside any repository"))),
     }
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn shortest(path: &str) -> String {
 pub(super) fn checked(value: &str) -> io::Result<&str> {
     match value.len() <= VALUE_MAX {
         true => Ok(value),
-        false => Err(bad("a value is longer than any that makes sense")),
+        false => Err(bad("a value exceeds the length limit")),
     }
 }
 

@@ -45,14 +45,14 @@ pub(crate) fn files(
         }
         let left = content.limit();
         if io::copy(&mut content, &mut io::sink())? != left {
-            return Err(bad("the archive is cut"));
+            return Err(bad("the archive is truncated"));
         }
         let padding = size.next_multiple_of(BLOCK as u64) - size;
         if io::copy(&mut input.by_ref().take(padding), &mut io::sink())? != padding {
-            return Err(bad("the archive is cut"));
+            return Err(bad("the archive is truncated"));
         }
     }
-    if is_archive { Ok(()) } else { Err(bad("it is no archive")) }
+    if is_archive { Ok(()) } else { Err(bad("not a valid tar archive")) }
 }
 
 /// Values from pax or GNU extended headers that override the next file's header.
@@ -94,12 +94,12 @@ impl Header {
         let sum: u64 =
             block.iter().enumerate().map(|(i, b)| if (148..156).contains(&i) { 32 } else { u64::from(*b) }).sum();
         if number(&block[148..156]) != Some(sum) {
-            return Err(bad("a header of the archive is damaged"));
+            return Err(bad("a header in the archive is damaged"));
         }
         let name = text(&block[..100]);
         let prefix = if block[257..].starts_with(b"ustar\0") { text(&block[345..500]) } else { String::new() };
         let path = if prefix.is_empty() { name } else { format!("{prefix}/{name}") };
-        let size = number(&block[124..136]).ok_or_else(|| bad("a file of the archive has no length"))?;
+        let size = number(&block[124..136]).ok_or_else(|| bad("a file in the archive has no valid length"))?;
         Ok(Self { path, size, kind: block[156] })
     }
 }
@@ -110,7 +110,7 @@ fn block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK]>> {
     input.take(BLOCK as u64).read_to_end(&mut block)?;
     match block.len() {
         0 => Ok(None),
-        _ => block.try_into().map(Some).map_err(|_| bad("the archive is cut")),
+        _ => block.try_into().map(Some).map_err(|_| bad("the archive is truncated")),
     }
 }
 
@@ -119,7 +119,7 @@ fn read_short(content: &mut impl Read, most: u64) -> io::Result<Vec<u8>> {
     content.take(most + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= most {
         true => Ok(bytes),
-        false => Err(bad("a name in the archive is longer than any that makes sense")),
+        false => Err(bad("a file name in the archive is too long")),
     }
 }
 

@@ -15,7 +15,7 @@ pub(crate) fn attribute(element: &BytesStart<'_>, name: &str) -> io::Result<Opti
 
 /// Resolves a character reference or a predefined XML entity. Any other entity is an error.
 pub(crate) fn entity(name: &BytesRef<'_>) -> io::Result<String> {
-    let unknown = || io::Error::new(io::ErrorKind::InvalidData, format!("the entity &{};", &**name));
+    let unknown = || io::Error::new(io::ErrorKind::InvalidData, format!("unknown XML entity &{};", &**name));
     match name.resolve_char_ref() {
         Ok(Some(character)) => Ok(character.to_string()),
         Ok(None) => quick_xml::escape::resolve_predefined_entity(name).map(str::to_owned).ok_or_else(unknown),

@@ -30,12 +30,14 @@ impl Fetcher {
         let fetch = Fetch::ahead(self.options.repos.resolve(url), wanted, Duration::ZERO, pace);
         match self.fetch(fetch).await.0 {
             Fetched::Download(download) => {
-                download.stored().await.map(|_| ()).ok_or_else(|| Fault::internal("the download broke off"))
+                download.stored().await.map(|_| ()).ok_or_else(|| Fault::internal("the download was interrupted"))
             }
             Fetched::Failed(fault) | Fetched::Stale(fault) => Err(fault),
             Fetched::Small(answer) => Err(Fault::status(url.authority(), answer.status, &answer.fields)),
-            Fetched::Unshared(..) => Err(Fault::internal("upstream's answer is not for all")),
-            Fetched::NextRoot(_) => Err(Fault::internal("a root does not come alone")),
+            Fetched::Unshared(..) => Err(Fault::internal("the upstream response cannot be stored in a shared cache")),
+            Fetched::NextRoot(_) => {
+                Err(Fault::internal("top-level metadata cannot be fetched separately from the files that it lists"))
+            }
             Fetched::Confirmed | Fetched::Completed | Fetched::Older | Fetched::Replaced(_) => Ok(()),
         }
     }
@@ -54,7 +56,8 @@ impl Fetcher {
         let entry = store_file(&self.store, plan, file).await?;
         let linked = self.store.link(&entry, key.key_hash(), key).await;
         let _ = self.store.remove(entry.key).await;
-        let linked = linked.ok_or_else(|| Fault::internal("what was imported went away in the meantime"))?;
+        let linked =
+            linked.ok_or_else(|| Fault::internal("the imported file was removed from the cache during the import"))?;
         self.store.pair(&linked).await;
         Ok(())
     }

@@ -102,7 +102,7 @@ impl Fetcher {
             // Content of the wrong length cannot match the checksum, so there is no need to download it.
             StatusCode::OK if answer.body.length().zip(fetch.wanted.size()).is_some_and(|(a, b)| a != b) => {
                 let length = answer.body.length().unwrap_or(0);
-                let detail = format!("{length} bytes of another version than the repository's metadata names");
+                let detail = format!("{length} bytes of a version that does not match the repository metadata");
                 survey.failed(Fault::malformed(source.authority(), detail));
                 survey.is_contradicted = true;
                 None
@@ -128,7 +128,7 @@ impl Fetcher {
                     && !is_by_https(source, answer)
                     && self.may_be_no_answer(fetch, source, answer) =>
             {
-                survey.failed(Fault::malformed(source.authority(), "a redirect that leads nowhere"));
+                survey.failed(Fault::malformed(source.authority(), "a redirect without a usable target"));
                 None
             }
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
@@ -168,7 +168,7 @@ impl Fetcher {
         let storable = packages::storable(&fetch.url, answer.status, &answer.fields);
         let has_end = answer.body.has_end() || fetch.wanted.digest().is_some();
         if let Err(reason) = storable.and(if has_end { Ok(()) } else { Err(NotStored::WithoutEnd) }) {
-            tracing::debug!(url = %fetch.url, ?reason, "not stored");
+            tracing::debug!(url = %fetch.url, ?reason, "not cached");
             // The client gets a root that is not stored here, so the digests of the stored one no longer apply.
             if self.options.generations.knows(&fetch.url) {
                 self.options.generations.forget(&fetch.url);
@@ -177,7 +177,10 @@ impl Fetcher {
         }
         let is_whole = answer.status == StatusCode::OK;
         if !is_whole && partial.is_none() {
-            return Fetched::Failed(Fault::malformed(source.authority(), "206 with something else than was asked for"));
+            return Fetched::Failed(Fault::malformed(
+                source.authority(),
+                "206 with content other than the requested range",
+            ));
         }
         let (head, total) = (packages::stored_head(&answer.fields, self.clock.now()), answer.body.length());
         let mut download = self.new_download(fetch, head, total, Source::Upstream(Box::new(answer)));
@@ -242,7 +245,7 @@ impl Fetcher {
         let is_kept = fetch.cached.is_some() && self.options.generations.is_named(&fetch.url);
         let gone = survey.gone == survey.asked && survey.gone > 0 && !is_kept;
         if fetch.cached.is_some() && !gone {
-            let lacking = || (survey.gone > 0).then(|| Fault::internal("a mirror lacks it"));
+            let lacking = || (survey.gone > 0).then(|| Fault::internal("a mirror does not have the file"));
             if let Some(fault) = survey.excuse().or_else(lacking) {
                 return Fetched::Stale(fault);
             }
@@ -258,13 +261,13 @@ impl Fetcher {
             // The file is optional, and the top-level metadata was cached without it, so clients have coped with its
             // absence before. Respond with 404 so that they continue instead of giving up.
             (_, None, Some(fault)) if is_stored(&self.store, root::read_without(&fetch.url)).await => {
-                tracing::debug!(url = %fetch.url, %fault, "clients have done without it");
+                tracing::debug!(url = %fetch.url, %fault, "responding with 404, because clients have previously used the repository without this file");
                 let (status, fields) = (StatusCode::NOT_FOUND, HeaderMap::new());
-                let body = "Not Found\n\nUpstream cannot be reached, and had none of it before.\n".into();
+                let body = "Not Found\n\nUpstream cannot be reached, and it did not have this file before.\n".into();
                 Fetched::Small(Arc::new(SmallAnswer { status, fields, body, via: "none".into() }))
             }
             (_, None, Some(fault)) => Fetched::Failed(fault),
-            (None, None, None) => Fetched::Failed(Fault::internal("there is nobody to ask")),
+            (None, None, None) => Fetched::Failed(Fault::internal("no source is available for this file")),
         }
     }
 

@@ -160,7 +160,7 @@ impl Download {
         let is_duplicate = is_from_peer && plan.class == Class::Package;
         terms.keep &= !is_duplicate || store.has_room_for_duplicate(&plan.key, plan.total.unwrap_or(0));
         if terms.is_copy && !terms.keep {
-            let detail = "a copy of what another node has would take the place of what no other has".into();
+            let detail = "storing a replica would evict files that no other node has".into();
             return Err((Fault::new(Cause::DiskFull { detail }), None));
         }
         // If the disk refuses the content, readers can still get it from the peers that have it.

@@ -19,7 +19,7 @@ impl Fetcher {
     pub async fn obey(&self, order: &Order) -> u64 {
         let forgotten = self.forget_here(&order.what, order.age, order.cause).await;
         forgotten.unwrap_or_else(|fault| {
-            tracing::error!(%fault, "what another node wants forgotten could not be");
+            tracing::error!(%fault, "a purge requested by another node failed");
             0
         })
     }

@@ -99,7 +99,7 @@ impl Download {
         let patience = if endless { ENDLESS_LONELY_MAX } else { LONELY_MAX };
         tokio::time::timeout(patience, somebody)
             .await
-            .map_err(|_| Fault::internal("all clients left and it was not worth going on"))
+            .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
     }
 
     /// Queues a side request for a range that a reader is waiting for, if it is far ahead of the main transfer.
@@ -165,22 +165,22 @@ pub(super) async fn side_requests(download: Arc<Download>) {
 async fn fetch_aside(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
     if let Some(peer) = download.peer() {
         let opened = download.open_at_peer(peer, &gap, FIRST_BYTE).await;
-        let (peer, _) = opened.ok_or_else(|| Fault::internal("the peer does not give a part of it"))?;
+        let (peer, _) = opened.ok_or_else(|| Fault::internal("the peer did not serve the requested range"))?;
         return write_aside(download, Source::Peer(Box::new(peer)), gap).await;
     }
     let version = download.version();
     if resume::strong_validator(version.fields).is_none() && version.digest.is_none() {
-        return Err(Fault::internal("the version cannot be named"));
+        return Err(Fault::internal("the file has no strong validator or digest to identify its version"));
     }
     // Switch to another mirror only if a digest can confirm that it has the same content.
     let sources = &download.terms.sources;
     let elsewhere = download.side.lock().paused && version.digest.is_some();
     let url = sources.get(usize::from(elsewhere)).or(sources.first());
-    let Some(url) = url else { return Err(Fault::internal("a download without a source")) };
+    let Some(url) = url else { return Err(Fault::internal("the download has no source")) };
     let question = resume::question(version, gap.start, Some(gap.end), true);
     let (answer, part) = download.ask_upstream(url, version, &question, true).await?;
     if part.at != gap.start {
-        return Err(Fault::internal("the source does not serve ranges"));
+        return Err(Fault::internal("the source does not support range requests"));
     }
     write_aside(download, Source::Upstream(Box::new(answer)), gap).await
 }

@@ -165,7 +165,7 @@ impl Fetcher {
     /// Like [`Self::fetch_for_one`], but also returns the source that responded.
     pub(super) async fn first_response(&self, fetch: &Fetch, method: &Method) -> Result<(Answer, Url), Fault> {
         let fields = fetch.request_fields(&self.hops);
-        let mut last = Fault::internal("there is nobody to ask");
+        let mut last = Fault::internal("no source is available for this file");
         let ask = |url: Url| {
             let request = Request::new(method.clone(), url.clone(), fields.clone());
             async move { (self.upstreams.fetch(request).await, url) }.boxed()

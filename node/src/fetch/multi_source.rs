@@ -134,7 +134,7 @@ impl<'a> MultiSource<'a> {
         let chunks = match asked {
             Some(source) => chunks(source).boxed(),
             None => {
-                tracing::debug!(url = %self.download.plan().url, %peer, ?bytes, "a peer is asked for a part");
+                tracing::debug!(url = %self.download.plan().url, %peer, ?bytes, "requesting a range from a peer");
                 let (site, key, known) = (site.clone(), self.download.key_at(peer), self.download.use_peer(peer));
                 let expected = self.download.expected();
                 let asked = async move {

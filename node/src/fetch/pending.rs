@@ -148,6 +148,6 @@ impl Waiter {
     /// Waits for the leader's outcome, however long that takes.
     pub(crate) async fn unbounded(mut self) -> Fetched {
         let fetched = self.outcome.wait_for(Option::is_some).await.ok().and_then(|fetched| fetched.clone());
-        fetched.unwrap_or_else(|| Fetched::Failed(Fault::internal("asking upstream failed")))
+        fetched.unwrap_or_else(|| Fetched::Failed(Fault::internal("the upstream request failed")))
     }
 }

@@ -48,7 +48,7 @@ impl Fetcher {
             let url = new_download.plan.url.clone();
             // Log only at info level, because the store reports a disk failure itself.
             let begun = Download::begin(self, new_download);
-            let (download, source) = begun.inspect_err(|(fault, _)| tracing::info!(%url, %fault, "not stored"))?;
+            let (download, source) = begun.inspect_err(|(fault, _)| tracing::info!(%url, %fault, "not cached"))?;
             let mut running = run(download.clone(), source).boxed();
             let outcome = running.as_mut().now_or_never();
             Ok((download, running, outcome))
@@ -70,14 +70,14 @@ impl Fetcher {
                         false => tasks::on_own_thread("download", running).await.ok(),
                     };
                     side.abort();
-                    outcome.unwrap_or_else(|| Err(Fault::internal("a download broke off")))
+                    outcome.unwrap_or_else(|| Err(Fault::internal("a download was interrupted")))
                 }
             };
             if let Err(fault) = &outcome {
                 let url = &download.plan().url;
                 match download.terms.keep {
                     true => tracing::warn!(%url, %fault, "a download ended early"),
-                    false => tracing::debug!(%url, %fault, "what passes through ended early"),
+                    false => tracing::debug!(%url, %fault, "an uncached response ended early"),
                 }
             }
             download.end(outcome).await;
@@ -92,7 +92,7 @@ async fn run(download: Arc<Download>, source: Source) -> Result<Arc<Entry>, Faul
     let outcome = AssertUnwindSafe(downloads.unless_stopping(&download, fetch(&download, source)));
     match outcome.catch_unwind().await {
         Ok(Some(outcome)) => outcome,
-        Ok(None) => Err(Fault::internal("the node is stopping")),
+        Ok(None) => Err(Fault::internal("the node is shutting down")),
         Err(_) => Err(Fault::internal("a download panicked")),
     }
 }
@@ -110,7 +110,7 @@ async fn fetch(download: &Arc<Download>, source: Source) -> Result<Arc<Entry>, F
         };
         let url = download.terms.sources.get(attempts.source);
         if let Some(url) = url.filter(|_| download.peer().is_none()) {
-            tracing::warn!(url = %download.plan().url, source = %url, %fault, "a server sends wrong bytes; others are asked first");
+            tracing::warn!(url = %download.plan().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
             download.fetcher.upstreams.distrust(url, &fault);
         }
         // Restart at the next source only if no reader has received bytes, because versions must not be mixed.
@@ -145,7 +145,7 @@ async fn receive(
         match ended {
             Ok(Some(total)) => return Ok(total),
             Ok(None) if download.growing.present_bytes() == had && !download.is_complete() => {
-                let (host, detail) = (Hierarchy::address(&download.source()).into(), "nothing new came".into());
+                let (host, detail) = (Hierarchy::address(&download.source()).into(), "no new data arrived".into());
                 attempts.after(download, Fault::new(Cause::Truncated { host, detail })).await?;
             }
             Ok(None) => {}

@@ -132,7 +132,7 @@ impl Relay {
             let Some(chunk) = self.receive().await? else { return self.verify().map(|()| None) };
             let end = self.position + chunk.len() as u64;
             if self.total.is_some_and(|total| end > total) {
-                return Err(Fault::malformed(self.host(), "more bytes than announced"));
+                return Err(Fault::malformed(self.host(), "received more bytes than announced"));
             }
             self.hash(&chunk);
             if self.total == Some(end) {

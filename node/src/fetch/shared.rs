@@ -72,7 +72,7 @@ impl Fetcher {
             self.telemetry.revalidated();
         }
         let Some(source) = fetch.sources.first() else {
-            return Fetched::Failed(Fault::internal("there is nobody to ask"));
+            return Fetched::Failed(Fault::internal("no source is available for this file"));
         };
         match self.fetch_from_mirror(fetch, source, left_over(&self.store, fetch).await).await {
             Ok(received) => self.judge_for_all(fetch, other, received).await,
@@ -141,7 +141,7 @@ impl Fetcher {
             return Fetched::Completed;
         }
         if let Err(reason) = storable {
-            tracing::debug!(url = %fetch.url, ?reason, "no longer stored");
+            tracing::debug!(url = %fetch.url, ?reason, "removing the file from the cache because it is no longer cacheable");
             let _ = self.store.remove(entry.key).await;
             return Fetched::Completed;
         }
@@ -166,7 +166,7 @@ impl Fetcher {
         let storable = rules::storable(&fetch.fields, status, &answer.fields);
         let is_whole = if answer.body.has_end() { Ok(()) } else { Err(rules::NotStored::WithoutEnd) };
         if let Err(reason) = storable.and(is_whole) {
-            tracing::debug!(url = %fetch.url, ?reason, "not stored");
+            tracing::debug!(url = %fetch.url, ?reason, "not cached");
             let replaced = status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
             if fetch.cached.is_some() && replaced && !fetch.is_personal() {
                 let _ = self.store.remove(fetch.key).await;
@@ -183,7 +183,7 @@ impl Fetcher {
         let key = match self.place(fetch, &answer.fields).await {
             Ok(key) => key,
             Err(fault) => {
-                tracing::info!(url = %fetch.url, %fault, "passed on without storing");
+                tracing::info!(url = %fetch.url, %fault, "forwarding the response without caching it");
                 return unshared(answer);
             }
         };

@@ -147,8 +147,8 @@ impl Fetcher {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(url = %entry.url, %error, "metadata cannot be read; it is passed on as it came");
-                    let detail = format!("metadata that cannot be read; it is passed on as it came: {error}");
+                    tracing::warn!(url = %entry.url, %error, "cannot parse the metadata; serving it unchanged");
+                    let detail = format!("cannot parse the metadata; serving it unchanged: {error}");
                     let fault = Fault::malformed(entry.url.authority(), detail);
                     self.telemetry.failed(now, entry.url.as_str(), &fault);
                 }

@@ -75,7 +75,7 @@ impl Transfer {
             match total {
                 _ if chunk.is_empty() => {}
                 Some(total) if received.buffer.end >= total => {
-                    return Err(Fault::malformed(host, "more bytes than announced"));
+                    return Err(Fault::malformed(host, "received more bytes than announced"));
                 }
                 _ => return Ok(None),
             }
@@ -87,7 +87,7 @@ impl Transfer {
         match (total, self.part.total) {
             (None, _) if self.part.total.map_or(has_end, |total| end >= total) => Ok(Some(end)),
             (None, None) => {
-                let detail = "it closed the connection, and nothing tells whether that was the end".into();
+                let detail = "the server closed the connection, and the response may be incomplete".into();
                 Err(Fault::new(Cause::Truncated { host: host.into(), detail }))
             }
             _ => Ok(None),
@@ -188,21 +188,21 @@ fn is_news(bytes: u64, pause: Duration) -> bool {
 /// Requests `gap` from a peer, or else from the upstream URL with index `source`.
 pub(super) async fn ask_again(download: &Download, gap: Range<u64>, source: usize) -> Result<Transfer, Fault> {
     if let Some(peer) = download.ask_peers(&gap).await {
-        tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "a download goes on");
+        tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "resuming a download");
         let part = Part { at: gap.start, total: None };
         return Ok(Transfer { source: Source::Peer(Box::new(peer)), part, compare_until: gap.start });
     }
     if download.terms.is_copy && !download.is_read() {
-        return Err(Fault::internal("no peer has the rest of what was to be copied"));
+        return Err(Fault::internal("no peer has the rest of the file being replicated"));
     }
     let sources = &download.terms.sources;
     let Some(url) = sources.get(source % sources.len().max(1)) else {
-        return Err(Fault::internal("a download without a source"));
+        return Err(Fault::internal("the download has no source"));
     };
     let question = question(download, &gap, source);
     let same_source = download.began_with(source);
     let (answer, part) = download.ask_upstream(url, download.version(), &question, same_source).await?;
-    tracing::info!(url = %download.plan().url, from = part.at, source = %url, "a download goes on");
+    tracing::info!(url = %download.plan().url, from = part.at, source = %url, "resuming a download");
     Ok(Transfer { source: Source::Upstream(Box::new(answer)), part, compare_until: gap.start })
 }
 

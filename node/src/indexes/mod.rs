@@ -191,7 +191,8 @@ async fn ask(proxy: &Proxy, fetch: &Fetch, form: &'static str, more: HeaderMap) 
     // Compression shrinks an index page to about a tenth of its size.
     fields.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
     fields.extend(more);
-    let url = fetch.sources.first().cloned().ok_or_else(|| Fault::internal("a page of no index"))?;
+    let url =
+        fetch.sources.first().cloned().ok_or_else(|| Fault::internal("the page does not belong to a package index"))?;
     let request = Request::new(Method::GET, url, fields);
     proxy.upstreams.fetch(request).await
 }
@@ -220,7 +221,7 @@ async fn led_back(proxy: &Proxy, mut answer: Answer, private_to: Option<Url>) ->
 fn decompress(compressed: &[u8], url: &Url) -> Result<Bytes, Fault> {
     let mut text = Vec::new();
     let read = MultiGzDecoder::new(compressed).take(PAGE_MAX as u64 + 1).read_to_end(&mut text);
-    read.map_err(|error| Fault::malformed(url.host(), format!("a page that cannot be unpacked: {error}")))?;
+    read.map_err(|error| Fault::malformed(url.host(), format!("a page that cannot be decompressed: {error}")))?;
     if text.len() > PAGE_MAX {
         return Err(over_limit(format!("the index page exceeds {PAGE_MAX} bytes after decompression")));
     }

@@ -101,7 +101,7 @@ impl Running {
             let step = started_at.saturating_sub(self.started_at.load(Ordering::Relaxed));
             if step >= STEP_MIN {
                 self.started_at.store(started_at, Ordering::Relaxed);
-                tracing::info!("the machine's clock has been put forward by {} s", step / 1000);
+                tracing::info!("the system clock jumped forward by {} s", step / 1000);
             }
         }
         Timestamp(self.started_at.load(Ordering::Relaxed) + up)

@@ -45,7 +45,7 @@ pub fn inherited_tcp() -> io::Result<Option<std::net::TcpListener>> {
     if handed.len() > 1 {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("{} sockets where one is of use", handed.len()),
+            format!("received {} sockets, but expected only one", handed.len()),
         ));
     }
     let Some(listener) = handed.take_tcp_listener(0)? else { return Ok(None) };

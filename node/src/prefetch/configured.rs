@@ -125,7 +125,7 @@ impl Prefetcher {
     async fn meet(&self, name: &str, path: &str) -> bool {
         let Ok(root) = self.0.fetcher.options.repos.named(name, &format!("/{path}")) else { return false };
         if let Err(fault) = self.0.snapshots.refresh(&root.key, SITE_REMEMBERS, &self.0.pace).await {
-            tracing::info!(url = %root.key, %fault, "cannot tell whether a configured repository has this");
+            tracing::info!(url = %root.key, %fault, "cannot determine whether this file belongs to a configured repository");
         }
         let is_there = self.0.fetcher.options.generations.knows(&root.key);
         if is_there {
@@ -144,7 +144,7 @@ impl Prefetcher {
     pub(super) async fn begin(&self, root: &Url) {
         for list in to_begin_with(root, self.0.fetcher.options.generations.unread(root), ARCH) {
             if let Err(fault) = self.0.snapshots.refresh_list(&list, &self.0.pace).await {
-                tracing::info!(url = %list.url, %fault, "cannot get a list of packages ahead");
+                tracing::info!(url = %list.url, %fault, "cannot prefetch a package index");
             }
         }
     }

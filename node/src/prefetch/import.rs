@@ -63,7 +63,7 @@ impl Importing {
 
     async fn import(&self, fetcher: &Fetcher, folder: PathBuf) -> Result<(), String> {
         if !folder.is_absolute() {
-            return Err(format!("{} is no absolute path", folder.display()));
+            return Err(format!("{} is not an absolute path", folder.display()));
         }
         let outlooks = fetcher.options.generations.outlooks();
         let looked = tasks::blocking("look for packages", move || {
@@ -114,7 +114,7 @@ type Targets = Vec<(Url, Promise)>;
 
 /// Caches a file under the first URL whose digest it matches. Returns `false` if it was already cached.
 async fn take(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Result<bool, String> {
-    let mut refusal = "no repository in use has it with this length".to_owned();
+    let mut refusal = "no repository in use lists this file with this size".to_owned();
     for (url, promise) in targets.iter().filter(|(_, promise)| promise.size == Some(candidate.size)) {
         let (key, classified) = fetcher.options.meant(url, Some(promise));
         if fetcher.find(&key, &classified).await.is_some() {
@@ -126,7 +126,7 @@ async fn take(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Re
         match fetcher.import(url, promise, file).await {
             Ok(()) => return Ok(true),
             Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => {
-                refusal = format!("it is not what {url} has to be");
+                refusal = format!("the file does not match the expected checksum of {url}");
             }
             Err(fault) => return Err(fault.to_string()),
         }
@@ -143,7 +143,7 @@ fn files_below(folder: &Path) -> Result<HashMap<String, Vec<Candidate>>, String>
         let entries = match fs::read_dir(&folder) {
             Ok(entries) => entries,
             Err(error) if depth == 0 => {
-                let hint = "the node, which runs as a user of its own, has to be able to read it";
+                let hint = "the node runs as a separate user, which needs read access";
                 return Err(format!("cannot read {}: {error}; {hint}", folder.display()));
             }
             Err(_) => continue,

@@ -218,7 +218,7 @@ impl Prefetcher {
             Doing::Looking => "looking for new metadata".into(),
             Doing::Planning => "planning".into(),
             Doing::Fetching => "fetching".into(),
-            Doing::Waiting => format!("waiting {} min for its window", until_open()),
+            Doing::Waiting => format!("waiting {} min for the prefetch window", until_open()),
         }
     }
 
@@ -283,7 +283,7 @@ impl Prefetcher {
         let (snapshots, fetcher) = (&self.0.snapshots, &self.0.fetcher);
         for outlook in fetcher.options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now)) {
             if let Err(fault) = snapshots.refresh(&outlook.url, age, &self.0.pace).await {
-                tracing::info!(url = %outlook.url, %fault, "the helper cannot tell whether there is anything new");
+                tracing::info!(url = %outlook.url, %fault, "the prefetcher cannot check for new metadata");
             }
         }
         for outlook in fetcher.options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now)) {
@@ -291,7 +291,7 @@ impl Prefetcher {
             self.begin(&outlook.url).await;
             for list in &outlook.lacking {
                 if let Err(fault) = snapshots.refresh_list(list, &self.0.pace).await {
-                    tracing::info!(url = %list.url, %fault, "the helper cannot get a list of packages");
+                    tracing::info!(url = %list.url, %fault, "the prefetcher cannot get a package index");
                 }
             }
         }
@@ -310,7 +310,9 @@ impl Prefetcher {
         let made = tasks::blocking("plan", move || {
             plan::plan(&outlooks, Wishes { popular: &popular, listed: &listed, bytes_max }, now)
         });
-        let Ok(made) = made.await.inspect_err(|error| tracing::error!(%error, "the helper cannot plan")) else {
+        let Ok(made) =
+            made.await.inspect_err(|error| tracing::error!(%error, "the prefetcher cannot plan its downloads"))
+        else {
             return;
         };
         let since: BTreeMap<Url, Timestamp> =
@@ -352,7 +354,7 @@ impl Prefetcher {
                 self.set_phase(index, match fetched {
                     Ok(()) => Phase::Present,
                     Err(fault) => {
-                        tracing::info!(url = %wanted.url, %fault, "the helper cannot have it; it is tried again in the next round");
+                        tracing::info!(url = %wanted.url, %fault, "the prefetcher cannot download a file; it will retry in the next round");
                         Phase::Failed(fault.to_string())
                     }
                 });

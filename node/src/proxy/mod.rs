@@ -320,7 +320,7 @@ impl Proxy {
             Fetched::Replaced(_) => stored(asked, None, Outcome::RefreshModified).await,
             Fetched::Completed => stored(asked, None, Outcome::Collapsed).await,
             Fetched::Stale(fault) => {
-                tracing::debug!(url = %asked.url, %fault, "served although upstream does not answer");
+                tracing::debug!(url = %asked.url, %fault, "served from the cache because upstream is not responding");
                 stored(&asked.without_bare_range(), cached, Outcome::Stale).await
             }
             Fetched::Small(answer) => Ok(self.small_reply(asked, &answer)),
@@ -334,7 +334,9 @@ impl Proxy {
                 self.note_handed_out(asked, reply.status, Handing::Passed);
                 Ok(reply)
             }
-            Fetched::NextRoot(_) => Err(Fault::internal("a root does not come alone")),
+            Fetched::NextRoot(_) => {
+                Err(Fault::internal("top-level metadata cannot be fetched separately from the files that it lists"))
+            }
             Fetched::Failed(fault) => Err(fault),
         }
     }

@@ -35,12 +35,12 @@ impl Proxy {
             }
         };
         let would = match reuse {
-            _ if !is_shared && !wanted.class.is_ours() => "pass it on to upstream without storing it",
-            Reuse::Serve => "serve it from the store without asking upstream",
-            Reuse::ServeAndValidate => "serve it from the store and then ask upstream whether it is current",
-            Reuse::Validate => "ask upstream whether it is current, then serve it from the store",
-            _ if is_shared => "fetch it from upstream and store it if a shared cache may",
-            Reuse::Fetch | Reuse::NotCached => "fetch it from upstream and store it",
+            _ if !is_shared && !wanted.class.is_ours() => "forward it to upstream without caching it",
+            Reuse::Serve => "serve it from the cache without contacting upstream",
+            Reuse::ServeAndValidate => "serve it from the cache and then revalidate it with upstream",
+            Reuse::Validate => "revalidate it with upstream, then serve it from the cache",
+            _ if is_shared => "fetch it from upstream and cache it if HTTP caching rules allow",
+            Reuse::Fetch | Reuse::NotCached => "fetch it from upstream and cache it",
         };
         (wanted, entry, would)
     }
@@ -108,7 +108,7 @@ fn all_below(repos: &Configured, url: &str) -> Result<What, Fault> {
     let prefix = if is_configured || folder.path() == "/" { named.key.to_string() } else { url.to_owned() };
     let what = What::Below(FewBytes::of(prefix.as_bytes()));
     if prefix.len() > BELOW_MAX || !what.is_sensible() {
-        return Err(bad("name a host and a folder, as in http://example.org/fedora, in at most 2048 bytes"));
+        return Err(bad("specify a host and a directory, such as http://example.org/fedora, in at most 2048 bytes"));
     }
     Ok(what)
 }

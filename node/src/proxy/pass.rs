@@ -101,7 +101,7 @@ fn answer_here(asked: &Asked) -> Option<Reply> {
     match asked.method.as_str() {
         "OPTIONS" if last_hop => Some(Reply::text(StatusCode::OK, "", Outcome::Own)),
         "TRACE" | "PURGE" | "BAN" => {
-            let text = format!("{} is not for clients of this proxy\n", asked.method);
+            let text = format!("{} is not available to clients of this proxy\n", asked.method);
             let mut reply = Reply::text(StatusCode::METHOD_NOT_ALLOWED, text, Outcome::Denied);
             reply.fields.insert(ALLOW, HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"));
             Some(reply)

@@ -67,7 +67,8 @@ impl Reply {
     }
 
     pub(super) fn not_cached(asked: &Asked) -> Self {
-        let text = format!("Gateway Timeout\n\n{} is not cached, and the request asked for nothing else.\n", asked.url);
+        let text =
+            format!("Gateway Timeout\n\n{} is not cached, and the request allows only a cached response.\n", asked.url);
         Self::text(StatusCode::GATEWAY_TIMEOUT, text, Outcome::Miss)
     }
 
@@ -97,7 +98,7 @@ impl Reply {
         let location = (is_error && !is_final).then(|| HeaderValue::try_from(url.as_str()).ok()).flatten();
         let Some(location) = location else { return self };
         let why = self.fields.get(PROXY_STATUS).cloned();
-        let why = why.or_else(|| proxy_status(&format!("{} answers {}", url.host(), self.status)));
+        let why = why.or_else(|| proxy_status(&format!("{} responded with {}", url.host(), self.status)));
         let fields = why.map(|why| (PROXY_STATUS, why)).into_iter().chain([(LOCATION, location)]).collect();
         Self { status: StatusCode::FOUND, fields, content: Content::Text(Bytes::new()), ..self }
     }

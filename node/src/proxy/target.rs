@@ -48,10 +48,10 @@ pub fn parse_target(
     let mut hosts = fields.get_all(HOST).iter();
     let host = hosts.next();
     if hosts.next().is_some() {
-        return Err(Fault::bad_request("more than one Host field"));
+        return Err(Fault::bad_request("more than one Host header"));
     }
     let host = host.map(HeaderValue::to_str).transpose();
-    let host = host.map_err(|_| Fault::bad_request("the Host field is malformed"))?;
+    let host = host.map_err(|_| Fault::bad_request("the Host header is malformed"))?;
     check_method(method)?;
     if method == Method::CONNECT {
         return tunnel(uri);
@@ -63,7 +63,7 @@ pub fn parse_target(
     if path == "*" {
         return match *method {
             Method::OPTIONS => Ok(Target::Server),
-            _ => Err(Fault::bad_request("`*` is for OPTIONS only")),
+            _ => Err(Fault::bad_request("the request target `*` is allowed only with OPTIONS")),
         };
     }
     let Some(rest) = path.strip_prefix('/') else { return Err(Fault::bad_request("the request target is malformed")) };
@@ -76,7 +76,7 @@ pub fn parse_target(
         return Ok(if own { Target::Own(path.to_owned()) } else { Target::Foreign(path.to_owned()) });
     }
     if host.is_some_and(|host| Url::from_parts(false, host, "/").is_err()) {
-        return Err(Fault::bad_request("the Host field is malformed"));
+        return Err(Fault::bad_request("the Host header is malformed"));
     }
     if first == "HTTPS" {
         return https(tail);
@@ -110,7 +110,8 @@ pub fn at_short_name(path: &str) -> Option<Url> {
 pub fn names_nothing(path: &str) -> Fault {
     let first = path.trim_start_matches('/').split(['/', '?']).next().unwrap_or_default();
     Fault::bad_request(format!(
-        "/{first} is neither a configured repository nor a host name; ask for /HOST/PATH, /HTTPS///HOST/PATH or a [repos.NAME]"
+        "/{first} is neither a configured repository nor a host name. Request /HOST/PATH or \
+         /HTTPS///HOST/PATH, or configure [repos.NAME]"
     ))
 }
 
@@ -120,12 +121,12 @@ fn check_method(method: &Method) -> Result<(), Fault> {
     const KNOWN: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH", "CONNECT"];
     let name = method.as_str();
     let nearly = KNOWN.iter().any(|known| name != *known && name.eq_ignore_ascii_case(known));
-    if nearly || name.len() > 32 { Err(Fault::bad_request("the method is not known")) } else { Ok(()) }
+    if nearly || name.len() > 32 { Err(Fault::bad_request("unknown request method")) } else { Ok(()) }
 }
 
 fn absolute(uri: &Uri) -> Result<Target, Fault> {
     let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
-        return Err(Fault::bad_request("host and port alone are for CONNECT only"));
+        return Err(Fault::bad_request("a request target with only a host and port is allowed only with CONNECT"));
     };
     let tail = uri.path_and_query().map_or("", |p| p.as_str());
     // Accept the form `http://HTTPS///host/path`.
@@ -155,7 +156,11 @@ fn list(target: &str) -> Option<Result<Target, Fault>> {
     // Clients that join a base URL and a path may have two slashes between them.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
     let ["-", "list", named @ ..] = &segments[..] else { return None };
-    let malformed = || Fault::bad_request("ask for /-/list/https/HOST/PATH-OF-THE-LIST/-/FILE, or http in its place");
+    let malformed = || {
+        Fault::bad_request(
+            "expected /-/list/https/HOST/PATH-OF-THE-LIST/-/FILE, or the same path with http instead of https",
+        )
+    };
     // Split at the last `-` segment, because the mirror list's own path may contain one too.
     let parts = named.iter().rposition(|segment| *segment == "-").map(|at| (&named[..at], &named[at + 1..]));
     let Some((["http" | "https", host, list @ ..], rest)) = parts else { return Some(Err(malformed())) };
@@ -174,7 +179,7 @@ fn url(https: bool, authority: &str, tail: &str) -> Result<Target, Fault> {
 fn tunnel(uri: &Uri) -> Result<Target, Fault> {
     let authority = uri.authority().ok_or_else(|| Fault::bad_request("CONNECT needs HOST:PORT"))?;
     let port =
-        authority.port_u16().filter(|port| *port != 0).ok_or_else(|| Fault::bad_request("CONNECT needs a port"))?;
+        authority.port_u16().filter(|port| *port != 0).ok_or_else(|| Fault::bad_request("CONNECT requires a port"))?;
     let url = Url::from_parts(false, authority.as_str(), "/").map_err(|e| Fault::bad_request(e.to_string()))?;
     Ok(Target::Tunnel { host: url.host().to_owned(), port })
 }

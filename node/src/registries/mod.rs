@@ -39,7 +39,8 @@ pub fn presence() -> Reply {
 /// Handles a request for a manifest, blob or list in a registry.
 pub async fn answer(proxy: &Proxy, asked: Asked) -> Reply {
     if asked.method != Method::GET && asked.method != Method::HEAD {
-        let mut reply = refusal(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", "images can only be pulled here");
+        let mut reply =
+            refusal(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", "this registry mirror only supports pulling images");
         reply.fields.insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return reply;
     }
@@ -69,7 +70,7 @@ pub async fn answer(proxy: &Proxy, asked: Asked) -> Reply {
 
 /// Passes a registry's 429 on, with the time after which the client can retry.
 fn rate_limited(url: &Url, reply: &Reply) -> Reply {
-    let mut limited = refusal(reply.status, "TOOMANYREQUESTS", &format!("{} answered 429", url.authority()));
+    let mut limited = refusal(reply.status, "TOOMANYREQUESTS", &format!("{} responded with 429", url.authority()));
     limited.fields.extend(reply.fields.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
     limited
 }
@@ -98,9 +99,9 @@ fn absent(url: &Url, reply: Reply) -> Reply {
     let why = match (reply.status.as_u16(), &reply.content) {
         // Forward the registry's own 404 unchanged.
         (404, _) => return reply,
-        (401 | 403, _) => format!("{} gives it to nobody without an account", url.authority()),
+        (401 | 403, _) => format!("{} requires an account for this request", url.authority()),
         (_, Content::Text(text)) => String::from_utf8_lossy(text).split_whitespace().collect::<Vec<_>>().join(" "),
-        (status, _) => format!("{} answered {status}", url.authority()),
+        (status, _) => format!("{} responded with {status}", url.authority()),
     };
     refusal(StatusCode::NOT_FOUND, "NAME_UNKNOWN", &why)
 }

@@ -51,7 +51,7 @@ pub(super) async fn manifest(proxy: &Proxy, asked: &Asked) -> Result<Reply, Faul
                 None => last.find_at_peers(proxy, asked).await,
             };
             let known = known.filter(|(head, _)| is_accepted(&asked.fields, head));
-            tracing::debug!(url = %asked.url, %fault, "the tag may have moved since");
+            tracing::debug!(url = %asked.url, %fault, "cannot revalidate the tag; using its last known digest, if any");
             known.and_then(|(_, digest)| digest).ok_or(fault)?
         }
     };

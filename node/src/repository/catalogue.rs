@@ -114,7 +114,8 @@ impl Catalogue {
     /// # Errors
     /// Fails if the file is missing (`NotFound`), unreadable, corrupt or in another format version.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let torn = || io::Error::new(io::ErrorKind::InvalidData, "the catalogue is torn or of another version");
+        let torn =
+            || io::Error::new(io::ErrorKind::InvalidData, "the catalogue is damaged or has an unsupported version");
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         let hashed = len.checked_sub(TRAILER as u64).ok_or_else(torn)?;
@@ -311,7 +312,7 @@ fn folder_above(path: &str) -> Option<String> {
 }
 
 fn write_to(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
-    let metadata = family.metadata().ok_or_else(|| bad("a family without lists of packages"))?;
+    let metadata = family.metadata().ok_or_else(|| bad("this repository type has no package indexes"))?;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
     let mut out = BufWriter::with_capacity(BUFFER, &mut file);
     out.write_all(MAGIC)?;

@@ -214,7 +214,7 @@ impl Configured {
             listed.entry(name).or_insert_with(new).clone()
         });
         if repo.list.as_ref() != Some(list) {
-            return Err(Fault::bad_request("a list with `/` in place of `?` is followed already"));
+            return Err(Fault::bad_request("a mirror list whose URL has `/` in place of `?` is already in use"));
         }
         repo.used_at.store(now.0, Ordering::Relaxed);
         Ok(repo)
@@ -234,7 +234,7 @@ impl Configured {
 
     /// Resolves the request path `/NAME/rest` for a configured repository. `rest` starts with a slash.
     pub fn named(&self, name: &str, rest: &str) -> Result<Named, Fault> {
-        let repo = self.named.get(name).ok_or_else(|| Fault::bad_request(format!("there is no repository {name}")))?;
+        let repo = self.named.get(name).ok_or_else(|| Fault::bad_request(format!("unknown repository: {name}")))?;
         repo.named(rest)
     }
 

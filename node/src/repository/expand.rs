@@ -53,7 +53,7 @@ impl<R: Read> Read for Limited<R> {
         self.left = self
             .left
             .checked_sub(read as u64)
-            .ok_or_else(|| io::Error::other("it is larger than metadata of packages may be"))?;
+            .ok_or_else(|| io::Error::other("the metadata exceeds the size limit"))?;
         Ok(read)
     }
 }

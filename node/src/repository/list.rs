@@ -29,7 +29,7 @@ pub fn read(
     let mut input = io::BufReader::with_capacity(128 * 1024, expand(input, EXPANDED_MAX)?);
     let mut left = PACKAGES_MAX;
     family.read(&mut input, &mut |package: Package| {
-        left = left.checked_sub(1).ok_or_else(|| bad("more packages than any repository has"))?;
+        left = left.checked_sub(1).ok_or_else(|| bad("the package index lists too many packages"))?;
         each(package)
     })
 }

@@ -48,11 +48,11 @@ pub struct Version {
 /// The reason why a document cannot be used as a mirror list.
 #[derive(Debug, thiserror::Error)]
 pub enum BadList {
-    #[error("it is no XML: {0}")]
+    #[error("not valid XML: {0}")]
     Xml(#[from] quick_xml::Error),
-    #[error("it is no UTF-8")]
+    #[error("not valid UTF-8")]
     Encoding,
-    #[error("it names no mirror of a repository by http or https")]
+    #[error("the list contains no HTTP or HTTPS repository mirror")]
     NoMirrors,
 }
 
@@ -296,15 +296,27 @@ mod tests {
     #[test]
     fn document_without_usable_mirror_is_rejected() {
         for (urls, why) in [
-            ("", "it names no mirror"),
-            ("<url>http://example.org/other.iso</url>", "it names no mirror"),
-            ("<url>ftp://example.org/x/repodata/repomd.xml</url>", "it names no mirror"),
-            ("<url>http://user:x@example.org/x/repodata/repomd.xml</url>", "it names no mirror"),
-            ("<url>http://example.org/x?y/repodata/repomd.xml</url>", "it names no mirror"),
-            ("<url>http://exam ple.org/x/repodata/repomd.xml</url>", "it names no mirror"),
-            ("<url>&lots;/repodata/repomd.xml</url>", "it names no mirror"),
-            ("<url><b></url>", "it is no XML"),
-            ("<url", "it is no XML"),
+            ("", "the list contains no HTTP or HTTPS repository mirror"),
+            ("<url>http://example.org/other.iso</url>", "the list contains no HTTP or HTTPS repository mirror"),
+            (
+                "<url>ftp://example.org/x/repodata/repomd.xml</url>",
+                "the list contains no HTTP or HTTPS repository mirror",
+            ),
+            (
+                "<url>http://user:x@example.org/x/repodata/repomd.xml</url>",
+                "the list contains no HTTP or HTTPS repository mirror",
+            ),
+            (
+                "<url>http://example.org/x?y/repodata/repomd.xml</url>",
+                "the list contains no HTTP or HTTPS repository mirror",
+            ),
+            (
+                "<url>http://exam ple.org/x/repodata/repomd.xml</url>",
+                "the list contains no HTTP or HTTPS repository mirror",
+            ),
+            ("<url>&lots;/repodata/repomd.xml</url>", "the list contains no HTTP or HTTPS repository mirror"),
+            ("<url><b></url>", "not valid XML"),
+            ("<url", "not valid XML"),
         ] {
             let error = of(urls).unwrap_err();
             assert!(error.starts_with(why), "{urls}: {error}");

@@ -95,7 +95,7 @@ pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
     content.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= BYTES_MAX {
         true => Ok(bytes),
-        false => Err(bad("it is longer than the root of any repository")),
+        false => Err(bad("the top-level metadata exceeds the size limit")),
     }
 }
 
@@ -115,7 +115,7 @@ pub fn read(kind: Kind, bytes: &[u8]) -> io::Result<Listing> {
 }
 
 fn text(bytes: &[u8]) -> io::Result<&str> {
-    std::str::from_utf8(bytes).map_err(|_| bad("it is not UTF-8"))
+    std::str::from_utf8(bytes).map_err(|_| bad("the file is not valid UTF-8"))
 }
 
 #[cfg(test)]

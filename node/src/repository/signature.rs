@@ -19,7 +19,7 @@ use crate::os::process;
 /// Maximum size of a keyring file, in bytes.
 const KEYRING_MAX: u64 = 16 * 1024 * 1024;
 
-const NO_PROGRAM: &str = "neither gpgv nor sqv is installed, and a keyring is configured: install one of them";
+const NO_PROGRAM: &str = "a keyring is configured, but neither gpgv nor sqv is installed. Install one of them";
 
 /// The programs that verify signatures, in the order of preference.
 const PROGRAMS: [(&str, &[&str]); 2] = [("gpgv", &["--quiet", "--status-fd", "2"]), ("sqv", &[])];
@@ -75,7 +75,9 @@ pub fn verify(keyring: &Path, root: &[u8], signature: Option<&[u8]>) -> Result<(
 /// Checks that `text` was signed with a key in `keyrings`. The signature is always passed as a detached file, because
 /// all versions of `gpgv` and `sqv` support that.
 fn check(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String> {
-    let memory = |bytes: &[u8]| in_memory(bytes).map_err(|error| format!("no memory for the signature check: {error}"));
+    let memory = |bytes: &[u8]| {
+        in_memory(bytes).map_err(|error| format!("cannot allocate memory for the signature check: {error}"))
+    };
     let keyrings = keyrings.iter().map(|keys| memory(keys)).collect::<Result<Vec<_>, _>>()?;
     let (text, signature) = (memory(text)?, memory(signature)?);
     let path = |file: &OwnedFd| format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -135,12 +137,12 @@ fn signed_text(root: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
     let is_whole = root.starts_with(BEGIN) && root.trim_ascii_end().ends_with(END);
     let is_one = places(BEGIN).count() == 1 && places(END).count() == 1;
     let at = places(SIGNATURE).next().filter(|at| is_whole && is_one && *at >= BEGIN.len());
-    let at = at.ok_or("it is not one signed text and nothing else")?;
+    let at = at.ok_or("the file must contain exactly one signed message and nothing else")?;
     // The headers before the first empty line are not signed, so only `Hash` is permitted.
     let mut lines = root[BEGIN.len()..at].split(|byte| *byte == b'\n');
     while let Some(line) = lines.next().filter(|line| !line.trim_ascii().is_empty()) {
         if !line.starts_with(b"Hash: ") {
-            return Err("it has fields before its text that nobody has signed".into());
+            return Err("the file has unsigned headers before the signed text".into());
         }
     }
     // Restore the text that was signed by removing trailing whitespace and dash-escaping.
@@ -162,7 +164,7 @@ fn in_memory(bytes: &[u8]) -> io::Result<OwnedFd> {
 /// Loads a keyring in binary form, because `gpgv` cannot read ASCII armour (RFC 9580 6.2).
 fn keys(path: &Path) -> io::Result<Vec<u8>> {
     if std::fs::metadata(path)?.len() > KEYRING_MAX {
-        return Err(io::Error::other("it is larger than any keyring"));
+        return Err(io::Error::other("the file is too large to be a keyring"));
     }
     let bytes = std::fs::read(path)?;
     match std::str::from_utf8(&bytes).ok().filter(|text| text.contains(KEY_BLOCK)) {

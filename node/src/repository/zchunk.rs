@@ -49,13 +49,13 @@ impl<R: Read> Zchunk<R> {
         let sum = checksum_length(number(&mut input)?)?;
         let length = number(&mut input)?;
         if magic != MAGIC || length > HEADER_MAX {
-            return Err(bad("the header makes no sense"));
+            return Err(bad("the header is invalid"));
         }
         skip(&mut input, sum)?;
         let mut header = Vec::new();
         input.by_ref().take(length).read_to_end(&mut header)?;
         if header.len() as u64 != length {
-            return Err(bad("the header is cut"));
+            return Err(bad("the header is truncated"));
         }
         let (is_compressed, chunks) = index(&mut &header[..], sum)?;
         let mut file = Self {
@@ -67,7 +67,7 @@ impl<R: Read> Zchunk<R> {
             at: 0,
         };
         // The first chunk, which may be empty, is the compression dictionary for the others.
-        let dictionary = file.chunks.next().ok_or_else(|| bad("there is no dictionary"))?;
+        let dictionary = file.chunks.next().ok_or_else(|| bad("the dictionary is missing"))?;
         if is_compressed {
             file.decompressor = Some(Decompressor::new()?);
             file.expand(&dictionary)?;
@@ -84,7 +84,7 @@ impl<R: Read> Zchunk<R> {
         self.at = 0;
         self.input.by_ref().take(chunk.packed as u64).read_to_end(&mut self.packed)?;
         if self.packed.len() != chunk.packed {
-            return Err(bad("a piece is cut"));
+            return Err(bad("a chunk is truncated"));
         }
         match &mut self.decompressor {
             _ if chunk.packed == 0 => self.expanded.clear(),
@@ -93,7 +93,7 @@ impl<R: Read> Zchunk<R> {
         }
         match self.expanded.len() == chunk.expanded {
             true => Ok(()),
-            false => Err(bad("a piece has another length than the header says")),
+            false => Err(bad("the length of a chunk does not match the header")),
         }
     }
 }
@@ -115,12 +115,12 @@ fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
     skip(header, sum)?;
     let flags = number(header)?;
     if flags & !(OPTIONAL_ELEMENTS | EXPANDED_SUMS) != 0 {
-        return Err(bad("the header has flags that are not known"));
+        return Err(bad("the header has unknown flags"));
     }
     let is_compressed = match number(header)? {
         0 => false,
         2 => true,
-        _ => return Err(bad("the compression is not known")),
+        _ => return Err(bad("unknown compression type")),
     };
     if flags & OPTIONAL_ELEMENTS != 0 {
         for _ in 0..number(header)? {
@@ -130,7 +130,7 @@ fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
         }
     }
     let length = usize::try_from(number(header)?).ok().filter(|length| *length <= header.len());
-    let mut index = &header[..length.ok_or_else(|| bad("the header is cut"))?];
+    let mut index = &header[..length.ok_or_else(|| bad("the header is truncated"))?];
     let sums = checksum_length(number(&mut index)?)? * if flags & EXPANDED_SUMS == 0 { 1 } else { 2 };
     let _count = number(&mut index)?;
     let mut chunks = Vec::new();
@@ -140,7 +140,7 @@ fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
             usize::try_from(number(&mut index)?)
                 .ok()
                 .filter(|n| *n <= CHUNK_MAX)
-                .ok_or_else(|| bad("a piece is too long"))
+                .ok_or_else(|| bad("a chunk is too long"))
         };
         chunks.push(Chunk { packed: length()?, expanded: length()? });
     }
@@ -154,7 +154,7 @@ fn checksum_length(kind: u64) -> io::Result<u64> {
         1 => Ok(32),
         2 => Ok(64),
         3 => Ok(16),
-        _ => Err(bad("the check sum is not known")),
+        _ => Err(bad("unknown checksum type")),
     }
 }
 
@@ -170,13 +170,13 @@ fn number(input: &mut impl Read) -> io::Result<u64> {
             return Ok(number);
         }
     }
-    Err(bad("a number has no end"))
+    Err(bad("an integer is not terminated"))
 }
 
 fn skip(input: &mut impl Read, length: u64) -> io::Result<()> {
     match io::copy(&mut input.take(length), &mut io::sink())? == length {
         true => Ok(()),
-        false => Err(bad("the header is cut")),
+        false => Err(bad("the header is truncated")),
     }
 }
 

@@ -34,7 +34,7 @@ impl Hops {
         let site = format!("imirror-{site}");
         let value = |text: &str| {
             HeaderValue::try_from(text)
-                .map_err(|_| Fault::internal("the name of this node cannot stand in a header field"))
+                .map_err(|_| Fault::internal("the name of this node is not valid in an HTTP header"))
         };
         Ok(Self { via: value(&format!("1.1 {name} (imirror)"))?, cdn: value(&site)?, name: name.to_owned(), site })
     }
@@ -80,18 +80,22 @@ impl Hops {
         let via = fields.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
         for (before, hop) in via.enumerate() {
             if before >= HOPS_MAX {
-                return round(format!("it has passed through {HOPS_MAX} proxies"));
+                return round(format!("the request has passed through {HOPS_MAX} proxies"));
             }
             match node_of(hop) {
-                Some(name) if name == self.name => return round(format!("it has been at this node, {name}, before")),
-                Some(name) if is_of_site(name) => return round(format!("it comes from {name}, a node of this site")),
+                Some(name) if name == self.name => {
+                    return round(format!("the request has already passed through this node, {name}"));
+                }
+                Some(name) if is_of_site(name) => {
+                    return round(format!("the request comes from {name}, a node of this site"));
+                }
                 _ => {}
             }
         }
         // Also check `CDN-Loop`, which proxies must preserve even if they strip `Via` (RFC 8586 section 2).
         let mut cdn = fields.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
         match cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
-            true => round("it has been at a node of this site before".to_owned()),
+            true => round("the request has already passed through a node of this site".to_owned()),
             false => Ok(()),
         }
     }

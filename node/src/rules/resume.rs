@@ -76,10 +76,10 @@ pub fn part(
             let range = ContentRange::of(fields).filter(|range| range.is_possible());
             let range = range.ok_or_else(|| Fault::malformed(host, "206 without a usable Content-Range"))?;
             if range.first != question.from {
-                return Err(Fault::malformed(host, "206 with another range than was asked for"));
+                return Err(Fault::malformed(host, "206 with a range other than the requested one"));
             }
             if version.total.or(range.total).is_none() && version.digest.is_none() {
-                return Err(Fault::malformed(host, "206 that does not tell where the content ends"));
+                return Err(Fault::malformed(host, "206 without the total length of the content"));
             }
             (range.first, range.total)
         }

@@ -145,7 +145,7 @@ async fn rescue(
     if !matches!(fault.cause, Cause::Corrupt { .. } | Cause::Disk { .. }) {
         return (Source::Done, Err(fault));
     }
-    tracing::warn!(url = %stored.entry.url, %fault, "a stored object cannot be used; the rest is fetched again");
+    tracing::warn!(url = %stored.entry.url, %fault, "a cached object is unusable; downloading the rest again");
     match proxy.rescue(&stored.entry).await {
         Ok(reader) => follow(Box::new(reader), range).await,
         Err(fault) => (Source::Done, Err(fault)),

@@ -67,7 +67,7 @@ impl Crowd {
 
     /// Says so to the client, and goes.
     pub(super) async fn turn_away(&self, mut stream: TcpStream) {
-        let text = format!("Service Unavailable\n\n{}. Try again, or ask another node.\n", self.reason());
+        let text = format!("Service Unavailable\n\n{}. Try again, or use another node.\n", self.reason());
         let head =
             "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 10\r\nConnection: close\r\nContent-Type: text/plain\r\n";
         let answer = format!("{head}Content-Length: {}\r\n\r\n{text}", text.len());

@@ -133,7 +133,7 @@ impl Meter {
     }
 
     pub(super) fn failed(&mut self, fault: &Fault) {
-        tracing::debug!(what = self.what.as_str(), %fault, "an answer was cut off");
+        tracing::debug!(what = self.what.as_str(), %fault, "a response was interrupted");
         let service = &self.client.service;
         service.telemetry.note(service.clock.now(), self.what.as_str(), fault);
         self.fault = Some(fault.label());

@@ -52,8 +52,10 @@ pub(super) async fn answer(path: &str, node: &str) -> Option<Response<Bytes>> {
     }
     let machine = machine();
     if asked != name(&machine) {
-        let there =
-            format!("this node runs on {machine} and has the program for that only: {FOLDER}{}\n", name(&machine));
+        let there = format!(
+            "this node runs on {machine} and serves the binary only for that architecture: {FOLDER}{}\n",
+            name(&machine)
+        );
         return Some(text(StatusCode::NOT_FOUND, "text/plain", there));
     }
     Some(match running() {
@@ -69,7 +71,7 @@ pub(super) async fn describe() -> Result<Program, Fault> {
         let read = tasks::blocking("digest of the program", || {
             running().map(|program| Sha256::digest(program.bytes(0..program.len())))
         });
-        let digest = read.await.map_err(|_| Fault::internal("the program could not be read"))?;
+        let digest = read.await.map_err(|_| Fault::internal("cannot read the imirror binary"))?;
         let digest = digest.map_err(|error| unreadable(&error))?;
         Ok::<_, Fault>(digest.iter().map(|byte| format!("{byte:02x}")).collect())
     };
@@ -86,7 +88,7 @@ fn running() -> io::Result<Arc<Mapping>> {
 }
 
 fn unreadable(error: &io::Error) -> Fault {
-    Fault::disk("the program itself", error)
+    Fault::disk("the imirror binary", error)
 }
 
 fn name(machine: &str) -> String {

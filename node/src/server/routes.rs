@@ -42,7 +42,7 @@ impl ClientService {
         check_framing(fields)?;
         if request.version() == Version::HTTP_11 && !fields.contains_key(HOST) {
             // RFC 9112 3.2.
-            return Err(Fault::bad_request("an HTTP/1.1 request needs a Host field"));
+            return Err(Fault::bad_request("an HTTP/1.1 request requires a Host header"));
         }
         let is_own = |host: &str| self.is_own_name(host);
         let read = |uri: &Uri| parse_target(method, uri, fields, is_repo, is_own, client.local);
@@ -145,7 +145,7 @@ impl ClientService {
         meter: &mut Meter,
     ) -> Result<Reply, Fault> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            return Ok(page_reply(pages::only("GET, HEAD", "repositories can only be read\n")));
+            return Ok(page_reply(pages::only("GET, HEAD", "repositories are read-only\n")));
         }
         let repo = self.operations.follow(list).await?;
         let named = repo.named(rest)?;
@@ -192,7 +192,8 @@ impl ClientService {
     /// CONNECT: to permitted ports, uncached.
     async fn tunnel(&self, request: Request<Incoming>, host: &str, port: u16) -> Result<Reply, Fault> {
         if !self.clients.connect_ports.contains(&port) {
-            let detail = format!("CONNECT to port {port} (the operator can permit it with `[clients] connect_ports`)");
+            let detail =
+                format!("CONNECT to port {port} (the administrator can allow it with `[clients] connect_ports`)");
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
         self.proxy.check_hops(request.headers())?;
@@ -217,7 +218,8 @@ impl ClientService {
     pub(super) fn denied(&self, address: IpAddr, path: &str) -> Reply {
         self.telemetry.refused(self.clock.now(), address);
         let text = format!(
-            "imirror {} does not serve {address}.\nIts operator can permit it with `[clients] {}`.\n",
+            "imirror {} does not serve {address}.\nThe administrator can allow this address with `[clients] \
+             {}`.\n",
             self.name,
             self.clients.with([address])
         );
@@ -248,11 +250,11 @@ fn page_reply(page: Response<Bytes>) -> Reply {
 /// Sends a person on to where the page is shown. A web page whose name was made to lead here cannot read what it is sent on to:
 /// to the browser that is another site.
 fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<Reply, Fault> {
-    let foreign = || Fault::bad_request("this page is shown only under the node's address or its `name`");
+    let foreign = || Fault::bad_request("this page is available only at the node's address or its configured `name`");
     let local = local.ok_or_else(foreign)?;
     let place = format!("http://{}{path}", SocketAddr::new(local.ip().to_canonical(), local.port()));
     let field = HeaderValue::try_from(&place).map_err(|_| foreign())?;
-    let text = format!("This page is shown only under the node's address or its `name`: {place}\n");
+    let text = format!("This page is available only at the node's address or its configured `name`: {place}\n");
     let mut reply = Reply::text(StatusCode::TEMPORARY_REDIRECT, text, Outcome::Own);
     reply.fields.insert(LOCATION, field);
     Ok(reply)
@@ -264,6 +266,6 @@ fn check_framing(fields: &HeaderMap) -> Result<(), Fault> {
     match codings.as_slice() {
         [] => Ok(()),
         [one] if one.as_bytes().eq_ignore_ascii_case(b"chunked") => Ok(()),
-        _ => Err(Fault::bad_request("the only transfer coding that is understood is a single `chunked`")),
+        _ => Err(Fault::bad_request("unsupported transfer coding: only a single `chunked` is supported")),
     }
 }

@@ -33,7 +33,7 @@ impl Body for Upload {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if self.span_ends.as_mut().poll(cx).is_ready() {
             if self.in_span < FLOOR {
-                return Poll::Ready(Some(Err("the client sends its body too slowly".into())));
+                return Poll::Ready(Some(Err("the client is sending the request body too slowly".into())));
             }
             self.in_span = 0;
             self.span_ends.as_mut().reset(Instant::now() + SPAN);

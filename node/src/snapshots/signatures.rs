@@ -69,10 +69,11 @@ impl Snapshots {
         // Metadata that needs verification is never taken from a peer.
         let (Some(keyring), Holder::Mirror(source)) = (keyring, from) else { return Ok(()) };
         let checked = self.check(keyring, root, signature).await;
-        let checked = checked
-            .map_err(|why| Fault::malformed(source.authority(), format!("the signature of {url} is not good: {why}")));
+        let checked = checked.map_err(|why| {
+            Fault::malformed(source.authority(), format!("cannot verify the signature of {url}: {why}"))
+        });
         checked.inspect_err(|fault| {
-            tracing::warn!(%url, %source, %fault, "a root is refused");
+            tracing::warn!(%url, %source, %fault, "rejected top-level metadata");
             self.upstreams.distrust(source, fault);
         })
     }
@@ -117,9 +118,9 @@ impl Snapshots {
 
     async fn check(&self, keyring: &Path, root: &Arc<Entry>, signature: Option<Vec<u8>>) -> Result<(), String> {
         match Signature::of(&root.url) {
-            Some(Signature::Beside(_)) if signature.is_none() => return Err("there is none".into()),
+            Some(Signature::Beside(_)) if signature.is_none() => return Err("the signature is missing".into()),
             // Alpine uses a different signature format, which only the clients can verify.
-            None => return Err("signatures of this family cannot be checked here; remove `keyring`".into()),
+            None => return Err("the node cannot verify signatures for this repository type; remove `keyring`".into()),
             _ => {}
         }
         let bytes = content(&self.store, root).await.map_err(|fault| fault.to_string())?;
@@ -203,7 +204,8 @@ impl Snapshots {
 /// Reads cached top-level metadata or a signature into memory.
 pub(super) async fn content(store: &Store, entry: &Arc<Entry>) -> Result<Vec<u8>, Fault> {
     let blob = store.open_blob(entry).await?;
-    let read = move || root::bytes_of(blob.reader()).map_err(|error| Fault::disk("a root of a repository", &error));
+    let read =
+        move || root::bytes_of(blob.reader()).map_err(|error| Fault::disk("top-level repository metadata", &error));
     blocking("read a root", read).await
 }
 

@@ -45,7 +45,9 @@ impl Snapshots {
                 // The permitted version is already cached, possibly under another URL.
                 let url = &fetch.url;
                 let Some(linked) = self.store.link(&entry, url.key_hash(), url.clone()).await else {
-                    return Fetched::Failed(Fault::internal("what is stored went away in the meantime; ask again"));
+                    return Fetched::Failed(Fault::internal(
+                        "The cached file was removed while this request was being handled. Try again.",
+                    ));
                 };
                 self.fetcher.learn(url, &linked).await;
                 return Fetched::Replaced(linked);
@@ -62,7 +64,7 @@ impl Snapshots {
                     if download.was_refused_by_store() {
                         return Fetched::Download(download);
                     }
-                    Fetched::Failed(Fault::internal("no mirror has the version that the metalink names"))
+                    Fetched::Failed(Fault::internal("no mirror has the version that the metalink lists"))
                 }
                 Fetched::Replaced(entry) => {
                     self.store.pair(&entry).await;
@@ -79,7 +81,7 @@ impl Snapshots {
                 return fetched.clone();
             }
         }
-        lacking.unwrap_or_else(|| Fetched::Failed(Fault::internal("the metalink permits no version")))
+        lacking.unwrap_or_else(|| Fetched::Failed(Fault::internal("the metalink lists no acceptable version")))
     }
 
     /// Fetches a file. If the file is a new version of top-level metadata, also fetches the files of its generation
@@ -141,7 +143,8 @@ impl Snapshots {
     }
 
     async fn bring_in(&self, fetch: &Fetch, from: &Holder, download: &Arc<Download>) -> Result<Fetched, Fault> {
-        let entry = download.stored().await.ok_or_else(|| Fault::internal("the new root did not come whole"))?;
+        let entry =
+            download.stored().await.ok_or_else(|| Fault::internal("the new top-level metadata is incomplete"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
                 confirm_again(&self.store, cached, &entry.head);
@@ -156,7 +159,7 @@ impl Snapshots {
     async fn switch_to(&self, fetch: &Fetch, from: &Holder, entry: &Arc<Entry>) -> Result<Fetched, Fault> {
         let (url, generations) = (&fetch.url, &self.options.generations);
         self.bring_signature(fetch, from, entry).await?;
-        let place = root::place(url).ok_or_else(|| Fault::internal("not a root"))?;
+        let place = root::place(url).ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
         let blob = self.store.open_blob(entry).await?;
         let read = tasks::blocking("read a root", move || root::read(place.kind, &root::bytes_of(blob.reader())?));
         // Metadata that cannot be parsed is served without these checks.
@@ -173,7 +176,7 @@ impl Snapshots {
         }
         // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.learn(url, entry).await;
-        let gone = || Fault::internal("the new root went away in the meantime");
+        let gone = || Fault::internal("the new top-level metadata was removed from the cache during the update");
         let linked = self.store.link(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
         Ok(Fetched::Replaced(linked))
     }
@@ -210,10 +213,10 @@ impl Snapshots {
                 Err(_) => false,
             };
             if is_held_back {
-                tracing::info!(%url, part = %new.url, "the new generation is not whole yet; the old one stays");
+                tracing::info!(%url, part = %new.url, "the new metadata generation is still incomplete; serving the previous one");
                 return false;
             }
-            tracing::warn!(%url, part = %new.url, "the new generation is handed out although upstream lacks a part of it");
+            tracing::warn!(%url, part = %new.url, "serving the new metadata generation although some of its files are missing upstream");
             lacks_any = true;
         }
         if !lacks_any {

@@ -197,7 +197,9 @@ impl Blob {
     /// Reads the range, and checks it unless that has been done lately. Blocks.
     pub(super) fn check(&self, range: Range<u64>) -> Result<Bytes, Fault> {
         let Content::File(mapped) = &self.content else {
-            return self.ready(range, self.clock.now()).ok_or_else(|| Fault::internal("a range outside of its object"));
+            return self
+                .ready(range, self.clock.now())
+                .ok_or_else(|| Fault::internal("the range is outside the object"));
         };
         let range = range.start..range.end.min(range.start + CHECK_MAX).min(self.len);
         let now = self.clock.now();

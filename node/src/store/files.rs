@@ -220,7 +220,7 @@ impl Files {
             }
             let _ = fs::remove_dir_all(&to).or_else(|_| fs::remove_file(&to));
             fs::rename(&from, &to).map_err(|e| cannot("rename", &from, &e))?;
-            tracing::warn!(from = %from.display(), to = %to.display(), "set aside: it cannot be read by this version");
+            tracing::warn!(from = %from.display(), to = %to.display(), "moved aside data that this version of imirror cannot read");
         }
         Ok(())
     }
@@ -330,19 +330,22 @@ pub(super) fn options() -> OpenOptions {
 }
 
 fn make_dir(path: &Path) -> Result<(), Fault> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|e| cannot("make the folder", path, &e))
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|e| cannot("create the directory", path, &e))
 }
 
 fn cannot(what: &str, path: &Path, error: &io::Error) -> Fault {
     let advice = match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
-            "it is read-only: mount it for writing, or name it in ReadWritePaths= of the service's unit"
+            "the file system is read-only. Mount it read-write, add the path to ReadWritePaths= in the systemd \
+             unit"
         }
-        ErrorKind::AlreadyExists | ErrorKind::NotADirectory => "there is something that is not a folder: move it away",
-        ErrorKind::PermissionDenied => "give it to the user that runs imirror",
-        _ => "mend it",
+        ErrorKind::AlreadyExists | ErrorKind::NotADirectory => {
+            "part of the path is not a directory. Move that file away"
+        }
+        ErrorKind::PermissionDenied => "make the user that runs imirror its owner",
+        _ => "fix the error",
     };
-    Fault::disk(format!("cannot {what} {}: {advice}, or set `cache_dir` to another folder", path.display()), error)
+    Fault::disk(format!("cannot {what} {}: {advice}, or set `cache_dir` to another directory", path.display()), error)
 }
 
 #[cfg(test)]

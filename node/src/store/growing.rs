@@ -306,7 +306,7 @@ impl Growing {
             return Ok(bytes);
         }
         if self.present_until(range.start) < range.end {
-            return Err(Fault::internal("bytes asked for that have not arrived"));
+            return Err(Fault::internal("the requested bytes have not arrived yet"));
         }
         let mut bytes = vec![0; usize::try_from(range.end - range.start).unwrap_or(0)];
         let read = self.made()?.file.read_exact_at(&mut bytes, range.start);

@@ -212,7 +212,7 @@ impl Index {
             }
             match totals(read)? == (count, bytes) && (!all || names == 0) {
                 true => Ok(()),
-                false => Err(redb::Error::Corrupted("its sums are wrong".into())),
+                false => Err(redb::Error::Corrupted("its totals are incorrect".into())),
             }
         })
     }
@@ -407,5 +407,5 @@ fn parse(key: &KeyHash, bytes: &[u8]) -> Result<EntryOnDisk, redb::Error> {
     let is_right =
         |(entry, rest): &(EntryOnDisk, &[u8])| entry.key == *key && (rest.is_empty() || unsealed(bytes).is_some());
     let parsed = parsed.filter(is_right).map(|(entry, _)| entry);
-    parsed.ok_or_else(|| redb::Error::Corrupted("an entry makes no sense".into()))
+    parsed.ok_or_else(|| redb::Error::Corrupted("an entry is invalid".into()))
 }

@@ -176,7 +176,7 @@ fn start_thread<T: Send + 'static>(
     run: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, Fault> {
     let started = std::thread::Builder::new().name(name.into()).spawn(run);
-    started.map_err(|e| Fault::internal(format!("cannot start the thread `{name}` of the store: {e}")))
+    started.map_err(|e| Fault::internal(format!("cannot start the cache thread `{name}`: {e}")))
 }
 
 /// For `status`.
@@ -207,7 +207,8 @@ impl Store {
         let open_file = (memory_size / options.open_files.max(1)).max(OPEN_FILE_WEIGHT);
         if disk::maps_files(files.root()).is_ok_and(|maps| !maps) {
             tracing::warn!(
-                "the file system of {} maps no files: they are read, which takes more of the processor",
+                "the file system of {} does not support memory mapping; reading files instead, which uses more \
+                 CPU time",
                 files.root().display()
             );
         }
@@ -336,11 +337,12 @@ fn may_be_used(locked: rustix::io::Result<()>, folder: &Path) -> Result<(), Faul
     match locked {
         Ok(()) => Ok(()),
         Err(Errno::WOULDBLOCK) => Err(Fault::internal(format!(
-            "another imirror uses the cache folder {folder}: stop it, or give this one another `cache_dir`"
+            "another imirror process is using the cache directory {folder}. Stop that process, or set a \
+             different `cache_dir` for this node"
         ))),
         // A file system without locks is no reason not to serve.
         Err(error) => {
-            tracing::warn!("{folder} cannot be locked ({error}): make sure that no other imirror uses it");
+            tracing::warn!("cannot lock {folder} ({error}). Make sure that no other imirror process is using it");
             Ok(())
         }
     }

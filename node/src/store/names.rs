@@ -178,7 +178,7 @@ fn digest_of(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
         hasher.update(&piece);
         at += piece.len() as u64;
     }
-    Digest::new(algorithm, &hasher.finish()).ok_or_else(|| Fault::internal("a digest of the wrong length"))
+    Digest::new(algorithm, &hasher.finish()).ok_or_else(|| Fault::internal("a digest has the wrong length"))
 }
 
 #[cfg(test)]

@@ -58,12 +58,15 @@ impl Store {
             return Ok(());
         }
         if place.is_unmounted(root) {
-            let detail = format!("the file system of {} is not mounted any more", root.display());
+            let detail = format!("the file system of {} is no longer mounted", root.display());
             return Err(Fault::new(Cause::Disk { detail: Arc::from(detail) }));
         }
         Files::create(root)?;
         *self.0.lock.lock() = lock(files)?;
-        tracing::warn!("{} has been emptied or replaced: the store goes on with what lies there now", root.display());
+        tracing::warn!(
+            "{} has been emptied or replaced; the cache continues with the current contents of the directory",
+            root.display()
+        );
         *self.partials() = Partials::open(files);
         self.0.hot.clear();
         self.0.index.move_in();

@@ -9,7 +9,7 @@ use super::{ObjectId, Store};
 
 /// Why the store does less than it should while the index is made again.
 pub(super) const INDEX_LOST: &str =
-    "the index was damaged and is being made again; until then some of what is stored is fetched anew";
+    "the index was damaged and is being rebuilt; until then, some cached files may be downloaded again";
 
 impl Store {
     /// After an unclean stop or with a new index: adds all objects in the folder to the index, and deletes files that no entry names. Blocks
@@ -29,9 +29,9 @@ impl Store {
         match tidied.and(scanned) {
             Ok(entries) => {
                 let seconds = self.0.clock.now().since(begun).as_secs();
-                tracing::info!("the store's folder has been read: {entries} entries in {seconds} s");
+                tracing::info!("scanned the cache directory: {entries} entries in {seconds} s");
             }
-            Err(error) => tracing::warn!(%error, "not all of the store's folder can be read"),
+            Err(error) => tracing::warn!(%error, "cannot read part of the cache directory"),
         }
         self.0.scanning.store(false, Ordering::Relaxed);
         self.0.filled.store(losses, Ordering::Relaxed);
@@ -63,7 +63,7 @@ impl Store {
         let store = self.clone();
         let started = std::thread::Builder::new().name("refill".into()).spawn(move || store.reconcile());
         if let Err(error) = started {
-            tracing::warn!(%error, "what is stored is not found again yet");
+            tracing::warn!(%error, "cannot start the scan of the cache directory");
         }
     }
 
@@ -76,7 +76,7 @@ impl Store {
         let entry = match self.0.files.read_entry(path, self.0.clock.now()) {
             Ok(Some(entry)) => entry,
             Ok(None) => return drop(std::fs::remove_file(path)),
-            Err(error) => return tracing::warn!(%error, "{} is not taken in", path.display()),
+            Err(error) => return tracing::warn!(%error, "cannot add {} to the index", path.display()),
         };
         let order = self.order();
         let is_wanted = match self.0.index.look_up(&entry.key) {

@@ -115,6 +115,6 @@ impl Store {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        tracing::warn!("the index cannot be written: what has just been forgotten may come back after a crash");
+        tracing::warn!("the index cannot be written; files that were just purged may reappear after a crash");
     }
 }

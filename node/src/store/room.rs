@@ -142,10 +142,10 @@ impl Store {
         let before = std::mem::replace(&mut *self.degraded(), reason.clone());
         match (before, reason) {
             (None, Some(reason)) => tracing::error!(
-                "nothing new is stored, requests are passed on: {reason}; make room or mend {}",
+                "new files are served without being cached: {reason}. Free disk space or repair {}",
                 self.0.files.root().display()
             ),
-            (Some(_), None) => tracing::info!("what is new is stored again"),
+            (Some(_), None) => tracing::info!("new files are being cached again"),
             _ => {}
         }
     }
@@ -187,7 +187,7 @@ impl Store {
                 return Err(Fault::new(match room.most_on_disk() {
                     0 => {
                         let (free, reserve) = (room.space.free >> 20, room.space.reserve() >> 20);
-                        let detail = format!("{free} MiB are free, and {reserve} MiB are always left to others");
+                        let detail = format!("{free} MiB are free, and {reserve} MiB are reserved for other programs");
                         Cause::DiskFull { detail: detail.into() }
                     }
                     _ => Cause::TooLarge { limit: room.most() },
@@ -205,10 +205,10 @@ impl Store {
                 freed = self.evict(needed, last)?;
             }
             if freed == 0 {
-                let detail = format!("{needed} bytes are missing and nothing more can be evicted");
+                let detail = format!("{needed} more bytes are needed, but nothing more can be evicted");
                 return Err(Fault::new(Cause::DiskFull { detail: detail.into() }));
             }
-            tracing::debug!(freed, incoming, ?room, "made room");
+            tracing::debug!(freed, incoming, ?room, "freed disk space");
             evicted += freed;
             room = self.room()?.reckoned(&before, evicted);
         }

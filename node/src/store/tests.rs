@@ -623,7 +623,7 @@ fn only_a_lock_that_somebody_has_keeps_a_node_out() {
     let folder = Path::new("/cache");
     assert!(may_be_used(Ok(()), folder).is_ok() && may_be_used(Err(Errno::NOLCK), folder).is_ok());
     let refused = may_be_used(Err(Errno::WOULDBLOCK), folder).unwrap_err();
-    assert!(refused.to_string().contains("another imirror uses the cache folder /cache"), "{refused}");
+    assert!(refused.to_string().contains("another imirror process is using the cache directory /cache"), "{refused}");
 }
 
 #[tokio::test]

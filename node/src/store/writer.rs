@@ -45,8 +45,8 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
         if failing == written {
             failing = !written;
             match failing {
-                true => tracing::error!("the index cannot be written; trying again until it can"),
-                false => tracing::info!("the index is written again"),
+                true => tracing::error!("the index cannot be written; retrying until the write succeeds"),
+                false => tracing::info!("the index is writable again"),
             }
         }
         store.refill_index();

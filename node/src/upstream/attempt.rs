@@ -38,7 +38,7 @@ impl Upstreams {
     pub(super) async fn exchange(&self, request: Request, permit: Option<ConnectionPermit>) -> Result<Answer, Fault> {
         let Request { method, url, mut fields, body, patience } = request;
         if method == Method::CONNECT {
-            return Err(Fault::bad_request("CONNECT is no request for an answer"));
+            return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
         fields::prepare(&mut fields, body.is_some());
         let expected = ExpectedAnswer::of(&fields);
@@ -131,7 +131,7 @@ impl Upstreams {
             Ok(connected) => connected?,
             Err(_) => {
                 // A client with an older version need not wait, too, while this goes on.
-                let detail = format!("nothing for {} ms so far", PAUSE.as_millis()).into();
+                let detail = format!("no response after {} ms", PAUSE.as_millis()).into();
                 let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
                 self.remember_failure(url, head.headers().clone(), &fault);
                 connecting.await?
@@ -163,7 +163,7 @@ fn outgoing(
     let target = if parent.is_some() { url.as_str() } else { url.path_and_query() };
     let uri: Uri = target.parse().map_err(|_| malformed("the URL"))?;
     if let Some(value) = parent.and_then(parent::authorization) {
-        let value = HeaderValue::try_from(value).map_err(|_| malformed("the parent's password"))?;
+        let value = HeaderValue::try_from(value).map_err(|_| malformed("the parent proxy's password"))?;
         fields.insert(PROXY_AUTHORIZATION, value);
     }
     if has_body && !fields.contains_key(CONTENT_LENGTH) {

@@ -20,7 +20,7 @@ impl Upstreams {
         let name = (About::Page, host_of(url));
         match blocked(self.0.connector.parent(url.host()), url, answer.status, &answer.fields, is_page) {
             Some(fault) => {
-                tracing::debug!(%url, %fault, "no package has come");
+                tracing::debug!(%url, %fault, "the response is not a package");
                 self.0.records.insert(name, ServerState::Fault(fault), USUAL);
             }
             None if answer.status.as_u16() < 400 => self.0.records.remove(&name),
@@ -45,18 +45,24 @@ fn blocked(
     let is_refusal = matches!(status, StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS);
     let is_squids = is_by_squid(status, fields);
     let (host, code) = (url.host(), status.as_u16());
-    let permit = || format!("ask its administrator to permit this machine packages from {host}");
+    let permit = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
     match parent {
-        Some(proxy) if is_squids => Some(parent::fault(proxy, format!("its rules forbid it ({code}): {}", permit()))),
+        Some(proxy) if is_squids => {
+            Some(parent::fault(proxy, format!("its access rules deny the request ({code}): {}", permit())))
+        }
         Some(proxy) if is_page || is_refusal && is_web_page(fields) => {
-            let detail =
-                format!("a web page has come instead of a package ({code}). If it is the proxy's, {}", permit());
+            let detail = format!(
+                "received a web page instead of a package ({code}). If the page comes from the proxy, {}",
+                permit()
+            );
             Some(parent::fault(proxy, detail))
         }
         // Over HTTPS nobody else can answer.
         None if (is_page || is_squids) && !url.is_https() => {
-            let detail =
-                format!("a web page instead of a package ({code}). If it is that of a proxy on the way, {}", permit());
+            let detail = format!(
+                "a web page instead of a package ({code}). If the page comes from an intercepting proxy, {}",
+                permit()
+            );
             Some(Fault::new(Cause::Malformed { host: host.into(), detail: detail.into() }))
         }
         _ => None,
@@ -82,21 +88,27 @@ mod tests {
         let html = (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
         let squids = (HeaderName::from_static(SQUID_ERROR), HeaderValue::from_static("ERR_ACCESS_DENIED 0"));
         for (parent, status, fields, is_page, expected) in [
-            (Some(&proxy), 403, vec![html.clone(), squids.clone()], false, Some("its rules forbid it (403)")),
-            (Some(&proxy), 403, vec![html.clone()], false, Some("If it is the proxy's")),
+            (
+                Some(&proxy),
+                403,
+                vec![html.clone(), squids.clone()],
+                false,
+                Some("its access rules deny the request (403)"),
+            ),
+            (Some(&proxy), 403, vec![html.clone()], false, Some("comes from the proxy")),
             (Some(&proxy), 403, vec![], false, None),
             (Some(&proxy), 404, vec![html.clone()], false, None),
-            (Some(&proxy), 200, vec![html.clone()], true, Some("If it is the proxy's")),
+            (Some(&proxy), 200, vec![html.clone()], true, Some("comes from the proxy")),
             (Some(&proxy), 200, vec![html.clone()], false, None),
-            (None, 200, vec![html.clone()], true, Some("a proxy on the way")),
-            (None, 403, vec![html.clone(), squids], false, Some("a proxy on the way")),
+            (None, 200, vec![html.clone()], true, Some("an intercepting proxy")),
+            (None, 403, vec![html.clone(), squids], false, Some("an intercepting proxy")),
             (None, 403, vec![html], false, None),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
             let said = blocked(parent, &url, status, &HeaderMap::from_iter(fields), is_page);
             let said = said.map(|fault| fault.to_string());
             assert_eq!(said.is_some(), expected.is_some(), "{status} {said:?}");
-            let remedy = "ask its administrator to permit this machine packages from example.org";
+            let remedy = "ask the proxy's administrator to allow this machine to download packages from example.org";
             assert!(said.is_none_or(|said| said.contains(expected.unwrap()) && said.contains(remedy)));
         }
     }

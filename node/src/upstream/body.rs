@@ -101,7 +101,7 @@ impl AnswerBody {
             }
             if all.len() > most {
                 all.truncate(most);
-                let detail = format!("more than {most} bytes, far more than such a file has");
+                let detail = format!("more than {most} bytes, which is too large for this type of file");
                 break Err(Fault::malformed(self.source.host.clone(), detail));
             }
         };
@@ -184,7 +184,7 @@ impl AnswerBody {
                 Poll::Ready(Err(self.break_off(fault.cause)))
             }
             Poll::Ready(None) if self.left.is_some() => {
-                let detail = "it closed the connection early".into();
+                let detail = "the server closed the connection early".into();
                 Poll::Ready(Err(self.break_off(Cause::Truncated { host: self.source.host.clone(), detail })))
             }
             Poll::Ready(None) => {

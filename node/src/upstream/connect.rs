@@ -111,7 +111,7 @@ impl Connector {
 
     /// Sets up TLS with a host, which messages call `name`.
     async fn secure(&self, host: &str, stream: Stream, name: &str, deadline: Deadline) -> Result<Stream, Fault> {
-        let late = |late| no_connection(name, format!("TLS was not set up {late}"));
+        let late = |late| no_connection(name, format!("the TLS handshake did not complete {late}"));
         deadline.limit(self.tls.handshake(host, stream), late).await
     }
 
@@ -174,7 +174,7 @@ impl Connector {
 
     async fn resolve(&self, host: &str, deadline: Deadline) -> Result<Vec<IpAddr>, Fault> {
         let late = |late| {
-            let detail = format!("the resolver did not answer {late}").into();
+            let detail = format!("the DNS resolver did not respond {late}").into();
             Fault::new(Cause::NameNotFound { host: host.into(), detail })
         };
         deadline.limit(self.resolver.resolve(host), late).await
@@ -212,7 +212,7 @@ pub(super) fn address_of(host: &str, address: SocketAddr) -> Name {
 }
 
 async fn race(host: &str, addresses: &[SocketAddr], deadline: Deadline) -> Result<(TcpStream, SocketAddr), Fault> {
-    deadline.limit(dial(addresses), |late| no_connection(host, format!("nobody answered {late}"))).await
+    deadline.limit(dial(addresses), |late| no_connection(host, format!("no response {late}"))).await
 }
 
 /// Explains a refusal, and how the address can be permitted if it can.
@@ -221,7 +221,7 @@ fn refusal_of(host: &str, address: SocketAddr, why: &str) -> String {
     let what = if ip == host { ip } else { format!("{host} is {ip}") };
     match why {
         destination::ITSELF => format!("{what}: {why}"),
-        _ => format!("{what}: {why} (the operator can permit it with `[upstream] allow = [\"{address}\"]`)"),
+        _ => format!("{what}: {why} (the administrator can allow it with `[upstream] allow = [\"{address}\"]`)"),
     }
 }
 

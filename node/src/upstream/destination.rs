@@ -23,13 +23,13 @@ pub(super) enum HostForm {
 }
 
 /// The one reason that no configuration overrules.
-pub(super) const ITSELF: &str = "it is this node itself";
+pub(super) const ITSELF: &str = "the address belongs to this node itself";
 
 /// Says why an address is refused.
 pub fn judge(address: IpAddr, port: u16, allow: &[AllowedDestination], own: &Own) -> Result<(), &'static str> {
     let address = address.to_canonical();
     if port == 0 {
-        return Err("port 0 is no port");
+        return Err("port 0 is not a valid port");
     }
     let is_own = |a: &IpAddr| own.addresses.contains(a) || a.is_loopback() || a.is_unspecified();
     let meant = std::iter::once(address).chain(embedded_v4(address).into_iter().flatten());
@@ -40,10 +40,10 @@ pub fn judge(address: IpAddr, port: u16, allow: &[AllowedDestination], own: &Own
         return Ok(());
     }
     if !is_usual(port) {
-        return Err("ports below 1024 other than 80 and 443 are not contacted");
+        return Err("ports below 1024 other than 80 and 443 are blocked");
     }
     match meant.into_iter().any(is_refused) {
-        true => Err("loopback, link-local, multicast and unspecified addresses are not contacted"),
+        true => Err("loopback, link-local, multicast and unspecified addresses are blocked"),
         false => Ok(()),
     }
 }
@@ -52,9 +52,9 @@ pub fn judge(address: IpAddr, port: u16, allow: &[AllowedDestination], own: &Own
 pub(super) fn judge_text(host: &str, port: u16, allow: &[AllowedDestination], own: &Own) -> Result<(), &'static str> {
     match classify_host(host) {
         HostForm::Address(address) => judge(address, port, allow, own),
-        HostForm::Nonsense => Err("it looks like an address, but is none"),
-        HostForm::Name if is_localhost(host) => Err("this machine is not contacted"),
-        HostForm::Name if !is_usual(port) => Err("ports below 1024 other than 80 and 443 are not contacted"),
+        HostForm::Nonsense => Err("the host looks like an IP address but is not a valid one"),
+        HostForm::Name if is_localhost(host) => Err("this machine's own addresses are blocked"),
+        HostForm::Name if !is_usual(port) => Err("ports below 1024 other than 80 and 443 are blocked"),
         HostForm::Name => Ok(()),
     }
 }

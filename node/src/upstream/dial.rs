@@ -91,7 +91,8 @@ fn dial_fault(address: SocketAddr, error: &io::Error) -> Fault {
     let lacks = error.raw_os_error().map(Errno::from_raw_os_error);
     if matches!(lacks, Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM)) {
         let detail = format!(
-            "this machine cannot open a connection to {address}: {error}. `imirror doctor` looks at its limits"
+            "this machine cannot open a connection to {address}: {error}. Run `imirror doctor` to check its \
+             resource limits"
         );
         return Fault::new(Cause::Limit { detail: detail.into() });
     }

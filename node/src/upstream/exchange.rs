@@ -83,7 +83,10 @@ pub(super) async fn exchange(
         };
         return Err(match fault.cause {
             Cause::Truncated { host, .. } if connection.received.bytes() == received_before => {
-                Fault::new(Cause::Truncated { host, detail: "it closed the connection without an answer".into() })
+                Fault::new(Cause::Truncated {
+                    host,
+                    detail: "the proxy closed the connection without a response".into(),
+                })
             }
             _ => fault,
         });
@@ -101,12 +104,11 @@ pub(super) fn broken(host: &Arc<str>, error: &hyper::Error) -> Fault {
         source = inner.source();
     }
     if error.is_user() {
-        return Fault::bad_request(format!("the upload broke off: {detail}"));
+        return Fault::bad_request(format!("the upload was interrupted: {detail}"));
     }
     if error.is_parse_too_large() {
-        let detail = format!(
-            "{host} answers with a head of more than {HEAD_MAX} bytes or {HEADERS_MAX} fields, the most that a node reads"
-        );
+        let detail =
+            format!("the response headers from {host} exceed the limit of {HEAD_MAX} bytes or {HEADERS_MAX} headers");
         return Fault::new(Cause::Limit { detail: detail.into() });
     }
     // hyper reports bad chunks as errors of the stream.

@@ -54,10 +54,10 @@ impl ExpectedAnswer {
             fields.remove(CONTENT_RANGE);
         }
         let wrong = match status.as_u16() {
-            101 => Some("101 although no upgrade was asked for"),
-            206 if !self.range => Some("206 although no range was asked for"),
-            206 if !self.foreign_unit && !is_sound_partial(fields) => Some("206 with an impossible Content-Range"),
-            304 if !self.condition => Some("304 although there was no condition"),
+            101 => Some("101 although no upgrade was requested"),
+            206 if !self.range => Some("206 although no range was requested"),
+            206 if !self.foreign_unit && !is_sound_partial(fields) => Some("206 with an invalid Content-Range"),
+            304 if !self.condition => Some("304 although the request was not conditional"),
             _ => settle_framing(status, fields).err(),
         };
         let fault = |detail: &str| Fault::new(Cause::Malformed { host: host.clone(), detail: detail.into() });
@@ -90,7 +90,7 @@ fn length(fields: &HeaderMap) -> Result<Option<u64>, &'static str> {
     let mut length = None;
     for value in fields.get_all(CONTENT_LENGTH) {
         for number in value.as_bytes().split(|b| *b == b',') {
-            let number = decimal(number.trim_ascii()).ok_or("a Content-Length that is no number")?;
+            let number = decimal(number.trim_ascii()).ok_or("a Content-Length that is not a number")?;
             if length.replace(number).is_some_and(|earlier| earlier != number) {
                 return Err("more than one Content-Length");
             }

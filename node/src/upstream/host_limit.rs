@@ -88,7 +88,8 @@ impl HostLimit {
             Err(_) => {
                 let seconds = patience.as_secs();
                 let detail = format!(
-                    "all {CONNECTIONS_MAX} connections that a node opens to {host} have been in use for {seconds} s: it answers slowly, or is asked for much"
+                    "all {CONNECTIONS_MAX} connections that a node opens to {host} have been in use for \
+                     {seconds} s; the server is slow or there are too many requests for it"
                 );
                 Err(Fault::new(Cause::Limit { detail: detail.into() }))
             }

@@ -79,7 +79,7 @@ impl Upstreams {
         };
         let read = match timeout(patience, asking).await {
             Ok(read) => read.unwrap_or(0),
-            Err(_) => return Err(fault(parent, format!("it does not answer within {} s", patience.as_secs()))),
+            Err(_) => return Err(fault(parent, format!("the proxy did not respond within {} s", patience.as_secs()))),
         };
         judge(parent, &head[..read])
     }
@@ -107,14 +107,14 @@ fn question(parent: &ParentProxy, server: &str) -> String {
 fn judge(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
     let why = match status_of(head) {
         Some(403) => {
-            let detail = "its rules forbid this machine to use it, or permit some servers only (403). In squid.conf, the line that permits it \
-                          stands before `http_access deny all`";
+            let detail = "its access rules deny this machine or allow only some servers (403). In squid.conf, the line that \
+             allows this machine must come before `http_access deny all`";
             return Err(forbidden(parent, detail.into()));
         }
         Some(407) => lacks(parent, challenges(head)),
         Some(_) => return Ok(()),
-        None if head.is_empty() => "it closes the connection without an answer".into(),
-        None => "it does not speak HTTP on that port".into(),
+        None if head.is_empty() => "the proxy closed the connection without a response".into(),
+        None => "the service on that port is not an HTTP proxy".into(),
     };
     Err(fault(parent, why))
 }
@@ -140,7 +140,7 @@ where
     let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{hops}{credentials}\r\n");
     let broken = |error: std::io::Error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-            let detail = "it closed the connection without an answer".into();
+            let detail = "the proxy closed the connection without a response".into();
             Fault::new(Cause::Truncated { host: name(parent).into(), detail })
         }
         _ => fault(parent, format!("CONNECT {target}: {error}")),
@@ -150,13 +150,13 @@ where
     match status_of(&head) {
         Some(200..=299) => Ok(()),
         Some(407) => Err(fault(parent, format!("CONNECT {target}: {}", lacks(parent, challenges(&head))))),
-        Some(508) => Err(fault(parent, format!("CONNECT {target}: the proxies lead in a circle (508)"))),
+        Some(508) => Err(fault(parent, format!("CONNECT {target}: proxy loop detected (508)"))),
         Some(403) => {
-            let permit = "ask its administrator to permit this machine that";
-            Err(forbidden(parent, format!("CONNECT {target}: its rules forbid it (403): {permit}")))
+            let permit = "ask the proxy's administrator to allow this request from this machine";
+            Err(forbidden(parent, format!("CONNECT {target}: its access rules deny the request (403): {permit}")))
         }
-        Some(status) => Err(fault(parent, format!("CONNECT {target} was answered with {status}"))),
-        None => Err(fault(parent, format!("CONNECT {target} was answered with what is not HTTP"))),
+        Some(status) => Err(fault(parent, format!("CONNECT {target} failed with status {status}"))),
+        None => Err(fault(parent, format!("the response to CONNECT {target} is not valid HTTP"))),
     }
 }
 
@@ -167,12 +167,15 @@ pub(super) fn lacks<'a>(parent: &ParentProxy, challenges: impl IntoIterator<Item
     let takes_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.eq_ignore_ascii_case("basic"));
     match &parent.credentials {
         _ if !takes_basic => format!(
-            "it wants a login by {} (407), and a node can only do Basic: let it accept this machine without a login",
+            "the proxy requires {} authentication (407), but nodes support only Basic. Configure the proxy to \
+             accept this machine without authentication",
             schemes.join(" or ")
         ),
         // No URL: messages lose the user and password of each.
-        None => "it wants a login (407): write `USER:PASSWORD@` before the host in `[upstream] proxy`".into(),
-        Some(_) => "it refuses the user and password of `[upstream] proxy` (407): correct them".into(),
+        None => {
+            "the proxy requires authentication (407). Add `USER:PASSWORD@` before the host in `[upstream] proxy`".into()
+        }
+        Some(_) => "the proxy rejected the user name and password (407). Correct them in `[upstream] proxy`".into(),
     }
 }
 
@@ -187,7 +190,9 @@ fn challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// The proxy that is named is the node itself.
 pub(super) fn itself(host: &str, port: u16) -> Fault {
-    let detail = "it is this node itself: name the proxy that leads to the world, or none".into();
+    let detail =
+        "the address belongs to this node itself. Specify a proxy that has internet access, or remove the setting"
+            .into();
     Fault::new(Cause::Parent { proxy: authority(host, port).into(), detail })
 }
 
@@ -202,7 +207,7 @@ async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Vec
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() == HEAD_MAX {
-            return Err(std::io::Error::new(ErrorKind::InvalidData, "the head of its answer has no end"));
+            return Err(std::io::Error::new(ErrorKind::InvalidData, "the proxy's response headers are not terminated"));
         }
         head.push(stream.read_u8().await?);
     }
@@ -280,9 +285,9 @@ mod tests {
             "Proxy-Authenticate: Negotiate\r\nProxy-Authenticate: NTLM\r\n",
         );
         assert!(said(&none, basic).contains("`USER:PASSWORD@`"));
-        assert!(said(&some, basic).contains("refuses the user"));
-        assert!(said(&some, &[others, basic].concat()).contains("refuses the user"));
-        assert!(said(&some, others).contains("by Negotiate or NTLM (407), and a node can only do Basic"));
+        assert!(said(&some, basic).contains("rejected the user"));
+        assert!(said(&some, &[others, basic].concat()).contains("rejected the user"));
+        assert!(said(&some, others).contains("Negotiate or NTLM authentication (407), but nodes support only Basic"));
         assert_eq!(judge(&none, b"HTTP/1.1 504 Gateway Timeout\r\n\r\n"), Ok(()));
         assert!(question(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
     }
@@ -310,18 +315,18 @@ mod tests {
              Proxy-Authorization: Basic dTpw\r\n\r\n";
         assert_eq!(String::from_utf8(asked).unwrap(), expected);
         for (answer, word) in [
-            (&b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n"[..], "refuses the user"),
+            (&b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n"[..], "rejected the user"),
             (b"HTTP/1.1 403 Forbidden\r\n\r\n", "rules"),
             (b"HTTP/1.0 503 No\r\n\r\n", "503"),
-            (b"HTTP/1.1 508 Loop Detected\r\n\r\n", "circle"),
-            (b"HTTP/1.1 2000 OK\r\n\r\n", "not HTTP"),
-            (b"SSH-2.0-x\r\n\r\n", "not HTTP"),
+            (b"HTTP/1.1 508 Loop Detected\r\n\r\n", "proxy loop"),
+            (b"HTTP/1.1 2000 OK\r\n\r\n", "not valid HTTP"),
+            (b"SSH-2.0-x\r\n\r\n", "not valid HTTP"),
         ] {
             let fault = tunnel_answered(answer).await.0.unwrap_err();
             assert!(fault.to_string().contains(word), "{fault}");
             assert_eq!(fault.label(), "parent-proxy");
         }
         static ENDLESS: [u8; HEAD_MAX + 1] = [b'x'; HEAD_MAX + 1];
-        assert!(tunnel_answered(&ENDLESS).await.0.unwrap_err().to_string().contains("no end"));
+        assert!(tunnel_answered(&ENDLESS).await.0.unwrap_err().to_string().contains("not terminated"));
     }
 }

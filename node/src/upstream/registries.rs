@@ -181,7 +181,7 @@ impl Upstreams {
         let backoff = || self.left_alone(&url).is_zero().then(|| self.0.tokens.next_backoff(host_of(&url)));
         if let Some(time) = named_time(&answer).or_else(backoff) {
             let (registry, seconds) = (url.host(), time.as_secs());
-            tracing::warn!(registry, seconds, "it has had enough of this site's requests for images");
+            tracing::warn!(registry, seconds, "the registry is rate-limiting this site's image requests");
             self.leave_alone(&url, time);
         }
         Ok(answer)
@@ -245,7 +245,7 @@ fn limit_of(url: &Url) -> Name {
 async fn read(mut answer: Answer, now: Timestamp) -> Result<RegistryToken, Fault> {
     let (text, end) = answer.body.read(ANSWER_MAX).await;
     end?;
-    token(&text, now).ok_or_else(|| Fault::malformed(answer.url.host(), "no token where one was asked for"))
+    token(&text, now).ok_or_else(|| Fault::malformed(answer.url.host(), "a token response without a token"))
 }
 
 fn token(text: &[u8], now: Timestamp) -> Option<RegistryToken> {

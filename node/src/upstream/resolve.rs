@@ -65,7 +65,7 @@ impl HostResolver {
     pub(super) async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         match classify_host(host) {
             HostForm::Address(address) => return Ok(vec![address]),
-            HostForm::Nonsense => return Err(not_found(host, "it is no address")),
+            HostForm::Nonsense => return Err(not_found(host, "not a valid address")),
             HostForm::Name => {}
         }
         let Some(known) = self.known.get(host) else { return self.look_up(host).await };
@@ -97,14 +97,14 @@ impl HostResolver {
             drop(permit);
             found
         });
-        found.await.unwrap_or_else(|_| Err(Fault::internal("the look-up was cut off")))
+        found.await.unwrap_or_else(|_| Err(Fault::internal("the DNS lookup was interrupted")))
     }
 
     /// Blocks.
     fn query_system(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         let mut addresses = (self.system)(host).map_err(|error| not_found(host, &error.to_string()))?;
         if addresses.is_empty() {
-            return Err(not_found(host, "it has no address"));
+            return Err(not_found(host, "the host name has no address"));
         }
         addresses.truncate(ADDRESSES_MAX);
         self.known.insert(host.into(), Resolved { addresses: addresses.clone(), at: self.clock.now() });

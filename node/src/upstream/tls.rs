@@ -31,7 +31,7 @@ impl Tls {
     /// `Tls` with the reason.
     pub(super) async fn handshake(&self, host: &str, stream: Stream) -> Result<Stream, Fault> {
         let name = ServerName::try_from(host.to_owned())
-            .map_err(|_| fault(host, "the host is no name that a certificate can have"))?;
+            .map_err(|_| fault(host, "the host name is not valid for a TLS certificate"))?;
         let config = self.config().await.map_err(|detail| fault(host, &detail))?;
         let error = match TlsConnector::from(config).connect(name, stream).await {
             Ok(stream) => return Ok(Stream::tls(stream)),
@@ -55,7 +55,7 @@ impl Tls {
             return Ok(config.clone());
         }
         let loaded = tasks::blocking("ca-roots", load).await;
-        let config = loaded.unwrap_or_else(|_| Err("loading the CA roots was cut off".into()))?;
+        let config = loaded.unwrap_or_else(|_| Err("loading the CA certificates was interrupted".into()))?;
         Ok(known.insert(config).clone())
     }
 }
@@ -70,29 +70,30 @@ fn explain(error: &io::Error, reason: Option<&Error>) -> String {
     use CertificateError::*;
     let advice = match reason {
         Some(Error::InvalidCertificate(Expired | ExpiredContext { .. })) => {
-            "whoever runs the server has to renew the certificate, unless this machine's clock is wrong"
+            "check this machine's clock; if it is correct, the server's administrator must renew the certificate"
         }
         Some(Error::InvalidCertificate(NotValidYet | NotValidYetContext { .. })) => {
-            "set this machine's clock, unless it is the server's that is wrong"
+            "set this machine's clock; if it is correct, the server's clock is wrong"
         }
         Some(Error::InvalidCertificate(NotValidForNameContext { presented, .. })) if presented.is_empty() => {
-            "the certificate has no subjectAltName, which whoever runs the server has to add; or, if you trust it, add the \
-             certificate itself to this machine's (update-ca-certificates, update-ca-trust) or to the file that \
-             SSL_CERT_FILE names"
+            "the certificate has no subjectAltName, which the server's administrator must add. If you trust \
+             the certificate, you can instead add the certificate itself to this machine's trust store \
+             (update-ca-certificates, update-ca-trust) or to the file named by SSL_CERT_FILE"
         }
         Some(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {
-            "ask for it by a name that its certificate is for"
+            "use a host name that the certificate is valid for"
         }
         Some(Error::InvalidCertificate(UnknownIssuer)) => {
-            "if you trust who issued it, add that authority's certificate to this machine's (update-ca-certificates, \
-             update-ca-trust) or to the file that SSL_CERT_FILE names"
+            "if you trust the issuer, add its CA certificate to this machine's trust store \
+             (update-ca-certificates, update-ca-trust) or to the file named by SSL_CERT_FILE"
         }
         Some(Error::InvalidCertificate(_)) => {
-            "whoever runs the server has to make the certificate anew, for a server, of version 3 and signed with SHA-256; or, \
-             if you trust it, add the certificate itself to this machine's (update-ca-certificates, update-ca-trust) or to the \
-             file that SSL_CERT_FILE names"
+            "the server's administrator must reissue the certificate as a version 3 server certificate signed \
+             with SHA-256. If you trust the certificate, you can instead add the certificate itself to this \
+             machine's trust store (update-ca-certificates, update-ca-trust) or to the file named by \
+             SSL_CERT_FILE"
         }
-        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => "no TLS is spoken on that port",
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => "the server does not use TLS on that port",
         _ => return error.to_string(),
     };
     match reason {

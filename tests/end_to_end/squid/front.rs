@@ -261,7 +261,7 @@ fn a_central_proxy_that_says_nothing_of_a_login_is_named() {
     let (_node, listen) = front(&origin, &central.address(), "login_for_packages = true\n");
     let body = put(&origin, 1);
     let silent = get(&mut Connection::over(from(CLIENT, listen)), &origin.url(&package(1)), LOGIN);
-    assert!(silent.status == 504 && String::from_utf8_lossy(&silent.body).contains("did not answer"), "{silent:?}");
+    assert!(silent.status == 504 && String::from_utf8_lossy(&silent.body).contains("did not respond"), "{silent:?}");
     let mut client = Connection::over(from(CLIENT, listen));
     std::thread::scope(|scope| {
         let asked = scope.spawn(|| get(&mut client, &origin.url(&package(1)), LOGIN));
@@ -294,7 +294,8 @@ fn a_squid_that_restarts_and_one_without_the_lines_for_nodes() {
     assert!(doctor().contains(&format!("{central} accepts this node")), "{}", doctor());
 
     squid.stop();
-    for (port, why) in [("", "refuses to be told"), (" require-proxy-header", "without an answer")] {
+    for (port, why) in [("", "rejected the forwarded client address"), (" require-proxy-header", "without a response")]
+    {
         squid.configure(&format!("http_port {central}{port}\nhttp_access allow all\n"));
         start(&mut squid, central);
         let said = doctor();

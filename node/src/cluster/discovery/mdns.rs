@@ -57,7 +57,7 @@ pub(super) async fn run(
     let mut is_told = false;
     loop {
         let started =
-            listen().map_err(|error| Error::Msg(format!("UDP port {MDNS_PORT} is held by another program: {error}")));
+            listen().map_err(|error| Error::Msg(format!("UDP port {MDNS_PORT} is in use by another program: {error}")));
         match started.and_then(|()| Daemon::start(&own)) {
             Ok(daemon) => {
                 is_told = false;
@@ -70,14 +70,15 @@ pub(super) async fn run(
                 }
             }
             Err(error) if !std::mem::replace(&mut is_told, true) => {
-                tracing::warn!(%error, "multicast DNS cannot be used: other nodes are found by `[site] seeds` only, until that program ends or shares the port");
+                tracing::warn!(%error, "multicast DNS cannot be used; until the other program exits or shares the port, nodes are \
+                 discovered only through `[site] seeds`");
             }
             Err(_) => {}
         }
         if found.is_closed() {
             return;
         }
-        tracing::debug!("multicast DNS is started again");
+        tracing::debug!("multicast DNS was restarted");
         tokio::select! {
             () = sleep(STARTED_AGAIN_AFTER) => {}
             _ = leaving.wait_for(|leaving| *leaving) => return,
@@ -211,7 +212,7 @@ impl Daemon {
                         }
                     }
                     Ok(ServiceEvent::ServiceFound(..)) if instances >= INSTANCES_MAX => {
-                        tracing::warn!("somebody on this network announces more than {INSTANCES_MAX} nodes");
+                        tracing::warn!("more than {INSTANCES_MAX} nodes are announced on this network");
                         return;
                     }
                     Ok(ServiceEvent::ServiceFound(..)) => instances += 1,

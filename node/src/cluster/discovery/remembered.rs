@@ -45,7 +45,7 @@ pub(super) async fn run(file: PathBuf, mut met: watch::Receiver<Met>, found: mps
         known = merged;
         let (into, addresses) = (file.clone(), known.clone());
         if let Ok(Err(error)) = tasks::blocking("save peers", move || save(&into, &addresses)).await {
-            tracing::warn!(%error, file = %file.display(), "the addresses of peers could not be kept for the next start");
+            tracing::warn!(%error, file = %file.display(), "cannot save the peer addresses for the next start");
         }
     }
 }

@@ -21,7 +21,7 @@ const ADDRESSES_MAX: usize = 16;
 pub(super) async fn run(seed: String, own_port: u16, found: mpsc::Sender<Candidate>) {
     let Some((host, port)) = units::seed(&seed) else {
         // This should not happen, because seeds are validated when the configuration is loaded.
-        tracing::warn!(seed, "is no host and port");
+        tracing::warn!(seed, "the seed is not a valid host and port");
         return;
     };
     let mut resolves = true;
@@ -32,7 +32,7 @@ pub(super) async fn run(seed: String, own_port: u16, found: mpsc::Sender<Candida
             Ok(Err(_)) | Err(_) => Vec::new(),
         };
         if addresses.is_empty() && resolves {
-            tracing::warn!(seed, "the name of a seed does not resolve; it is tried again every {RESOLVED_EVERY:?}");
+            tracing::warn!(seed, "cannot resolve the host name of a seed; retrying every {RESOLVED_EVERY:?}");
         }
         resolves = !addresses.is_empty();
         for address in addresses {

@@ -39,11 +39,14 @@ impl Site {
         match links::dial(endpoint, address).await {
             Ok(newcomer) => self.talk(newcomer, address, true).await,
             Err(error) => {
-                tracing::debug!(%address, "no node there: {error:#}");
+                tracing::debug!(%address, "no node found at this address: {error:#}");
                 self.0.feed(Input::DialFailed(address));
                 if links::is_of_another_site(&error) {
                     self.0.complain(Complaint::OtherSite, || {
-                        tracing::warn!("{address} is of another site: the token there is not the one here. To join that site, type `imirror site show` there");
+                        tracing::warn!(
+                            "{address} belongs to another site, because its token differs from this node's. To \
+                         join that site, run `imirror site show` on that node"
+                        );
                     });
                 }
                 if error.is::<tokio::time::error::Elapsed>() && self.is_alone() {
@@ -58,7 +61,11 @@ impl Site {
         let connecting = tokio::time::timeout(TCP_PATIENCE, tokio::net::TcpStream::connect(address));
         if matches!(connecting.await, Ok(Ok(_))) {
             self.0.complain(Complaint::NoUdp(address), || {
-                tracing::warn!("{address} answers by TCP but not by UDP, by which nodes talk to each other: this node serves alone. Does a firewall drop UDP on port {}?", address.port());
+                tracing::warn!(
+                    "{address} responds over TCP but not over UDP, which nodes use to communicate, so this node is \
+                 running without peers. Check whether a firewall drops UDP on port {}",
+                    address.port()
+                );
             });
         }
     }
@@ -87,10 +94,14 @@ impl Site {
                         site.0.counters.handshakes_refused.fetch_add(1, Ordering::Relaxed);
                         if !links::is_of_another_site(&error) {
                             // The peer went away or the network is unreliable. This does not indicate a wrong token.
-                            return tracing::debug!(%address, "a connection came to nothing: {error:#}");
+                            return tracing::debug!(%address, "a peer connection failed: {error:#}");
                         }
                         site.0.complain(Complaint::Stranger, || {
-                            tracing::warn!("{address} was not let in: its token is not that of this site. If it belongs here, type `imirror site show` here; others like it are only counted for an hour");
+                            tracing::warn!(
+                                "{address} was rejected because it does not have this site's token. To add it to \
+                             this site, run `imirror site show` on this node. For the next hour, similar \
+                             rejections are counted but not logged"
+                            );
                         });
                     }
                 }
@@ -155,7 +166,7 @@ impl Site {
                 }
                 Ok(()) = addresses.changed() => {
                     let addresses = addresses.borrow_and_update().clone();
-                    tracing::info!(?addresses, "others reach this node elsewhere now");
+                    tracing::info!(?addresses, "the address at which peers reach this node has changed");
                     self.give_up_links(known.iter().filter(|address| !addresses.contains(address)));
                     known.clone_from(&addresses);
                     self.0.feed(Input::Addresses(addresses));

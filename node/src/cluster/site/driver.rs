@@ -108,11 +108,11 @@ impl Inner {
                 }
             }
             Output::Granted { key, shared } => {
-                tracing::debug!(?key, shared, "may be fetched from upstream");
+                tracing::debug!(?key, shared, "download lease granted");
                 state.answer_claims(key, None);
             }
             Output::Follow { key, peer } => {
-                tracing::debug!(?key, %peer, "is to be read from a peer");
+                tracing::debug!(?key, %peer, "reading the download from a peer");
                 state.answer_claims(key, Some(peer));
             }
             Output::AskUpstream(key) => state.answer_confirmations(key, None),
@@ -128,7 +128,7 @@ impl Inner {
                 self.members_changed(state);
             }
             Output::MemberDown(peer) => {
-                tracing::info!(node = %peer, "a node has gone");
+                tracing::info!(node = %peer, "a node has left");
                 self.members_changed(state);
             }
             Output::Goodbye(peer) => {
@@ -137,15 +137,21 @@ impl Inner {
                 }
                 state.left.insert(peer);
             }
-            Output::Rejoined(_) => tracing::info!("this node was believed dead and is back"),
+            Output::Rejoined(_) => tracing::info!("this node has rejoined after its peers marked it as down"),
             Output::DuplicateIdentity => self.complain(Complaint::Duplicate, || {
-                tracing::error!("another node has the identity of this one: on one of the two stop imirror, remove node.key from its state folder, and start it again");
+                tracing::error!(
+                    "another node has the same identity as this node. On one of the two, stop imirror, remove \
+                 node.key from the state directory, and start imirror again"
+                );
             }),
             Output::Misbehaved { peer, why } => {
                 self.counters.misbehaved.fetch_add(1, Ordering::Relaxed);
-                self.complain(Complaint::Peer(peer, why), || tracing::warn!(node = %peer, "a node misbehaves: {why}"));
+                self.complain(
+                    Complaint::Peer(peer, why),
+                    || tracing::warn!(node = %peer, "a peer violated the protocol: {why}"),
+                );
             }
-            other => tracing::debug!(?other, "nothing is known of what the protocol wants"),
+            other => tracing::debug!(?other, "ignoring an unknown protocol output"),
         }
     }
 

@@ -20,7 +20,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
         is_index = true;
         index(content, each)
     })?;
-    if is_index { Ok(()) } else { Err(bad("it is no APKINDEX")) }
+    if is_index { Ok(()) } else { Err(bad("not a valid APKINDEX file")) }
 }
 
 /// The fields of a package that have been parsed so far.
@@ -41,7 +41,7 @@ fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<
         let read = (&mut *content).take(LINE_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
         if read == LINE_MAX {
-            return Err(bad(format!("line {number} has no end")));
+            return Err(bad(format!("line {number} is not terminated")));
         }
         // Decode lossily, because descriptions can be in any encoding.
         let text = String::from_utf8_lossy(line.trim_ascii_end());
@@ -54,7 +54,7 @@ fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<
                 }
             }
             (_, Some((key, value))) => package.take(key, value).map_err(|e| bad(format!("line {number}: {e}")))?,
-            _ => return Err(bad(format!("line {number} is no field"))),
+            _ => return Err(bad(format!("line {number} is not a valid field"))),
         }
         if read == 0 {
             return Ok(());

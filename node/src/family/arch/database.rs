@@ -21,7 +21,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
         bytes.clear();
         content.take(DESC_MAX + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > DESC_MAX {
-            return Err(bad(format!("{path:?} is longer than any description")));
+            return Err(bad(format!("{path:?} exceeds the size limit for a package description")));
         }
         // Decode lossily, because packager names can be in any encoding.
         match package(&String::from_utf8_lossy(&bytes)).map_err(|e| bad(format!("{path:?}: {e}")))? {

@@ -88,7 +88,7 @@ fn source(fields: &Fields<'_>, folder: &str, each: &mut dyn FnMut(Package) -> io
             .zip(words.next())
             .and_then(|(digest, size)| Some((Digest::from_hex(*algorithm, digest)?, size.parse().ok()?)));
         let (Some((digest, size)), Some(name)) = (promise, words.next()) else {
-            return Err(bad(format!("the line {line:?} is no file")));
+            return Err(bad(format!("the line {line:?} is not a valid file entry")));
         };
         let Ok(path) = checked_path(checked(&format!("{folder}/{name}"))?) else { continue };
         each(Package {
@@ -136,7 +136,7 @@ pub(super) fn paragraphs(
         let read = input.by_ref().take(FIELD_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
         if read == FIELD_MAX {
-            return Err(bad(format!("line {number} has no end")));
+            return Err(bad(format!("line {number} is not terminated")));
         }
         let text = line.trim_ascii_end();
         if text.is_empty() && is_inside {
@@ -154,17 +154,17 @@ pub(super) fn paragraphs(
                     if is_inside {
                         continue;
                     }
-                    return Err(bad(format!("line {number} continues nothing")));
+                    return Err(bad(format!("line {number} is a continuation line without a preceding field")));
                 };
                 if value.len() + rest.len() >= FIELD_MAX {
-                    return Err(bad(format!("the field of line {number} has no end")));
+                    return Err(bad(format!("the field at line {number} is not terminated")));
                 }
                 value.push('\n');
                 value.push_str(std::str::from_utf8(rest).map_err(|_| bad(format!("line {number} is not UTF-8")))?);
             }
             _ => {
                 let colon = text.iter().position(|b| *b == b':').filter(|colon| (1..VALUE_MAX).contains(colon));
-                let colon = colon.ok_or_else(|| bad(format!("line {number} is no field")))?;
+                let colon = colon.ok_or_else(|| bad(format!("line {number} is not a valid field")))?;
                 let (name, value) = (&text[..colon], text[colon + 1..].trim_ascii());
                 is_inside = true;
                 current = wanted.iter().position(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));

@@ -29,7 +29,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
                 Some(Promise { digest: Digest::from_hex(by, digest)?, size: Some(size.parse().ok()?) })
             });
             let (Some(promise), Some(path)) = (promise, words.next()) else {
-                return Err(bad(format!("the line {line:?} is no file")));
+                return Err(bad(format!("the line {line:?} is not a valid file entry")));
             };
             // Skip the installer's `SHA256SUMS`, which is top-level metadata itself: clients request it without reading
             // `Release`. Also skip an entry for `Release` itself. `apt-ftparchive release . > Release` creates one,
@@ -58,7 +58,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
     })?;
     match (seen, listing.files.is_empty()) {
         (1, false) => Ok(listing),
-        _ => Err(bad("it is no Release file")),
+        _ => Err(bad("not a valid Release file")),
     }
 }
 

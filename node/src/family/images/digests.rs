@@ -76,7 +76,7 @@ fn add(files: &mut Files, path: &str, digest: Digest) -> io::Result<()> {
 }
 
 fn strange(line: &str) -> io::Error {
-    bad(format!("the line {:?} names no digest", line.chars().take(80).collect::<String>()))
+    bad(format!("the line {:?} contains no digest", line.chars().take(80).collect::<String>()))
 }
 
 #[cfg(test)]

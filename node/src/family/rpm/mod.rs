@@ -19,7 +19,7 @@ pub(super) struct Rpm;
 const CLIENTS: [Client; 2] = [
     Client {
         name: "dnf",
-        title: "dnf: Fedora, RHEL and their kin",
+        title: "dnf: Fedora, RHEL and derivatives",
         agents: &["libdnf", "dnf", "librepo", "yum", "urlgrabber", "PackageKit"],
         needs_keep_alive: false,
         falls_back: true,

@@ -74,7 +74,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
             Event::Start(element) | Event::Empty(element) => {
                 depth += usize::from(!is_empty);
                 if depth > DEPTH_MAX {
-                    return Err(bad(format!("at byte {at}: elements lie too deep in each other")));
+                    return Err(bad(format!("at byte {at}: elements are nested too deeply")));
                 }
                 text = None;
                 match (element.local_name().as_ref(), &mut package) {
@@ -100,7 +100,9 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
                 checked(&value)?;
             }
             Event::End(element) => {
-                depth = depth.checked_sub(1).ok_or_else(|| bad(format!("at byte {at}: an end without a start")))?;
+                depth = depth
+                    .checked_sub(1)
+                    .ok_or_else(|| bad(format!("at byte {at}: closing tag without an opening tag")))?;
                 if let (Some(package), Some(text)) = (&mut package, text.take()) {
                     package.end(text, value.trim());
                 }
@@ -111,8 +113,8 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
                     each(done)?;
                 }
             }
-            Event::Eof if depth > 0 => return Err(bad("the end is missing")),
-            Event::Eof if !is_primary => return Err(bad("it is no list of packages")),
+            Event::Eof if depth > 0 => return Err(bad("unexpected end of file")),
+            Event::Eof if !is_primary => return Err(bad("not a valid package index")),
             Event::Eof => return Ok(()),
             _ => {}
         }
@@ -136,7 +138,7 @@ impl<R: BufRead> Read for PerEvent<R> {
 impl<R: BufRead> BufRead for PerEvent<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.left == 0 {
-            return Err(bad("something has no end"));
+            return Err(bad("an XML construct is not terminated"));
         }
         self.input.fill_buf()
     }

@@ -53,7 +53,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
                 }
             }
             Event::End(element) => {
-                depth = depth.checked_sub(1).ok_or_else(|| bad("an end without a start"))?;
+                depth = depth.checked_sub(1).ok_or_else(|| bad("closing tag without an opening tag"))?;
                 let value = text.take().unwrap_or_default();
                 let value = value.trim();
                 match (element.local_name().as_ref(), &mut data) {
@@ -70,7 +70,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
                 }
             }
             Event::Eof if depth == 0 && is_root => return Ok(listing),
-            Event::Eof => return Err(bad("it is not a whole repomd.xml")),
+            Event::Eof => return Err(bad("repomd.xml is incomplete or invalid")),
             _ => {}
         }
     }

@@ -65,7 +65,7 @@ impl Folder {
             None => self.write("roots", &all()),
         };
         if let Err(error) = written {
-            tracing::warn!(%error, "what is known of repositories cannot be written down");
+            tracing::warn!(%error, "cannot save the repository state");
         }
     }
 
@@ -97,7 +97,7 @@ impl Folder {
     pub(super) fn record_mirrors(&self, mirrors: &BTreeMap<String, String>) {
         let text: String = mirrors.iter().map(|(mirror, base)| format!("{mirror} {base}\n")).collect();
         if let Err(error) = self.replace("mirrors", text.as_bytes()) {
-            tracing::warn!(%error, "what is known of mirrors cannot be written down");
+            tracing::warn!(%error, "cannot save the mirror state");
         }
     }
 
@@ -123,7 +123,7 @@ impl Folder {
         let opened = Catalogue::open(&path).map(Arc::new);
         opened.inspect_err(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "a list of packages is damaged; it is read again from the store");
+                tracing::warn!(path = %path.display(), %error, "a package index is damaged; reloading it from the cache");
                 let _ = fs::remove_file(&path);
             }
         })

@@ -109,7 +109,7 @@ impl Generations {
     /// Records the location of `url` as a new mirror of the repository that lists a package index with `digest`.
     fn learn_mirror(&self, url: &Url, digest: &Digest) -> Option<()> {
         let (mirror, base) = self.state().mirrored(url, digest)?;
-        tracing::info!(%mirror, %base, "a mirror has the same list of packages");
+        tracing::info!(%mirror, %base, "found a mirror with the same package index");
         self.change().add_mirror(mirror, base);
         self.epoch.fetch_add(1, Ordering::Release);
         let mirrors = self.state().mirrors().clone();
@@ -224,7 +224,7 @@ impl Generations {
             read.filter(|(_, list)| list.is_damaged()).map(|(name, _)| name.clone()).collect()
         };
         for name in &damaged {
-            tracing::warn!(list = %name, "a list of packages is damaged; it is read again from the store");
+            tracing::warn!(list = %name, "a package index is damaged; reloading it from the cache");
             self.change().detach(name);
         }
         self.delete_unneeded();

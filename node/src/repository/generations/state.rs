@@ -230,10 +230,7 @@ impl State {
         let mut all: Vec<(u64, Url)> =
             self.roots().map(|(_, url, root)| (root.asked_at.load(Ordering::Relaxed), url.clone())).collect();
         all.sort_unstable();
-        tracing::warn!(
-            limit = ROOTS_MAX,
-            "there are more repositories than can be remembered; the least recently used are forgotten"
-        );
+        tracing::warn!(limit = ROOTS_MAX, "too many repositories to track; dropping the least recently used ones");
         all.iter().take(ROOTS_AT_ONCE).for_each(|(_, url)| self.remove(url));
     }
 

@@ -51,11 +51,13 @@ impl Central {
         };
         match timeout(PATIENCE, asking).await {
             Ok(Ok(read)) if read > 0 => match Head::read(&answer[..read]).and_then(|(head, _)| head.status()) {
-                Some(400) => Err(self.broke_off("it refuses to be told the client's address (400)")),
+                Some(400) => Err(self.broke_off("the proxy rejected the forwarded client address (400)")),
                 _ => Ok(()),
             },
-            Ok(_) => Err(self
-                .broke_off(&format!("it closed the connection from {} without an answer", here.ip().to_canonical()))),
+            Ok(_) => Err(self.broke_off(&format!(
+                "the proxy closed the connection from {} without a response",
+                here.ip().to_canonical()
+            ))),
             Err(_) => Err(self.hangs()),
         }
     }
@@ -106,15 +108,15 @@ impl Central {
     /// Returns the trouble at the node that has asked.
     pub(super) fn circle(node: IpAddr) -> Fault {
         let detail = format!(
-            "the node {node} takes another node for the central proxy. Set its `[central_proxy] address` to the proxy's own, \
-             not to the name by which clients find nodes"
+            "the node {node} is using another node as its central proxy. Set its `[central_proxy] address` to \
+             the address of the proxy, not to the name that clients use to find nodes"
         );
         Fault::new(Cause::ForwardingLoop { detail: detail.into() })
     }
 
     /// It took the connection and closed it without a word.
     pub(super) fn silence(&self) -> Fault {
-        self.broke_off("it closed the connection without an answer")
+        self.broke_off("the proxy closed the connection without a response")
     }
 
     /// It took the connection, and nothing has come since.
@@ -124,8 +126,10 @@ impl Central {
     }
 
     fn broke_off(&self, what: &str) -> Fault {
-        let detail =
-            format!("{what}. `imirror squid-config --kind front` prints the lines by which it accepts this node");
+        let detail = format!(
+            "{what}. Run `imirror squid-config --kind front` to print the configuration that makes the proxy \
+             accept this node"
+        );
         Fault::new(Cause::Truncated { host: self.name().into(), detail: detail.into() })
     }
 

@@ -65,7 +65,7 @@ impl Guest {
                     None => Served::Over,
                 };
                 match served.get_or_init(|| become_of_it) {
-                    Served::Not => Err(io::Error::other("the node has no answer")),
+                    Served::Not => Err(io::Error::other("the node did not produce a response")),
                     _ => Ok(response),
                 }
             })

@@ -64,13 +64,13 @@ pub(super) async fn answer(
     repos: &Configured,
 ) -> Result<Response<Bytes>, Fault> {
     if method != Method::GET && method != Method::HEAD {
-        return Ok(only("GET, HEAD", "lists can only be read\n"));
+        return Ok(only("GET, HEAD", "mirror lists are read-only\n"));
     }
     if let List::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
         && !operations.reaches(&url).await
     {
-        let why = format!("this node does not reach {} now\n", url.host());
+        let why = format!("this node cannot currently reach {}\n", url.host());
         // After a 504 wget tries again for minutes.
         return Ok(text(StatusCode::BAD_GATEWAY, "text/plain", why));
     }
@@ -170,7 +170,9 @@ impl MirroredPath {
             }
             Target::Above(path) | Target::Registry(path) => Err(names_nothing(&path)),
             Target::Own(_) | Target::Foreign(_) | Target::List { .. } | Target::Tunnel { .. } | Target::Server => {
-                Err(Fault::bad_request("after the kind of list comes what it is for, say HOST/PATH or a [repos.NAME]"))
+                Err(Fault::bad_request(
+                    "the list type must be followed by a repository: HOST/PATH or the name of a [repos.NAME] section",
+                ))
             }
         }
     }

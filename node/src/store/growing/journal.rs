@@ -123,7 +123,7 @@ impl Growing {
     /// Records what is there, to be taken up later. Blocks.
     pub fn suspend(&self) -> Result<(), Fault> {
         // Only the one that takes it up may write.
-        *self.writable.lock() = Err(Fault::internal("bytes came after the end of their download"));
+        *self.writable.lock() = Err(Fault::internal("received data after the end of the download"));
         if self.present_bytes() == 0 || self.ended.load(Ordering::Relaxed) {
             self.discard();
             return Ok(());

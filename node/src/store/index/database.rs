@@ -108,7 +108,7 @@ impl Index {
                 self.objects.store(objects, Ordering::Relaxed);
                 self.bytes.store(bytes, Ordering::Relaxed);
             }
-            Err(error) => tracing::warn!(%error, "the index cannot be opened again yet"),
+            Err(error) => tracing::warn!(%error, "the index cannot be reopened yet"),
         }
     }
 
@@ -139,7 +139,7 @@ pub(super) fn is_damage(error: &redb::Error) -> bool {
 /// Runs redb, which panics when a page makes no sense, and returns that as an error.
 pub(super) fn caught<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, redb::Error> {
     let done = catch_unwind(AssertUnwindSafe(work));
-    done.unwrap_or_else(|_| Err(redb::Error::Corrupted("a page makes no sense".into())))
+    done.unwrap_or_else(|_| Err(redb::Error::Corrupted("a database page is invalid".into())))
 }
 
 /// An older file that was set aside before goes.
@@ -147,11 +147,12 @@ pub(super) fn set_aside(path: &Path, why: &redb::Error) {
     let aside = path.with_extension("redb.unusable");
     let renamed = std::fs::rename(path, &aside);
     tracing::error!(
-        "the index is damaged ({why}): it is set aside as {}, and made again from what lies beside the objects",
+        "the index is damaged ({why}); moving it to {} and rebuilding it from the metadata stored with the \
+         cached objects",
         aside.display()
     );
     if let Err(error) = renamed {
-        tracing::error!("it cannot be renamed ({error}): remove {}", path.display());
+        tracing::error!("the file cannot be renamed ({error}). Remove {}", path.display());
     }
 }
 

@@ -25,7 +25,7 @@ async fn a_port_that_speaks_no_tls_is_told_from_a_bad_certificate() {
     });
     let client = trusting(&config(None), identity("127.0.0.1", (2000, 2100)).1);
     let fault = client.send(get(url)).await.err().unwrap();
-    assert!(fault.label() == "tls" && fault.to_string().contains("no TLS is spoken"), "{fault}");
+    assert!(fault.label() == "tls" && fault.to_string().contains("does not use TLS"), "{fault}");
 }
 
 #[tokio::test]
@@ -34,7 +34,7 @@ async fn tls_with_anything_wrong_fails_closed() {
     for (name, years, roots, advice) in [
         ("127.0.0.1", (2000, 2001), None, "renew the certificate"),
         ("127.0.0.1", (2090, 2100), None, "clock"),
-        ("other.example.org", (2000, 2100), None, "by a name that its certificate is for"),
+        ("other.example.org", (2000, 2100), None, "a host name that the certificate is valid for"),
         ("127.0.0.1", (2000, 2100), Some(foreign_roots), "SSL_CERT_FILE"),
     ] {
         let (tls, own_roots) = identity(name, years);
@@ -69,7 +69,7 @@ async fn a_certificate_that_the_machine_has_itself_is_trusted_as_it_is() {
         (own(HOST, YEARS, false), true, ""),
         (own("other.example.org", YEARS, true), true, "no subjectAltName"),
         (own(HOST, (2000, 2001), true), true, "renew the certificate"),
-        (own(HOST, YEARS, true), false, "certificate: CaUsedAsEndEntity; whoever runs the server"),
+        (own(HOST, YEARS, true), false, "certificate: CaUsedAsEndEntity; the server's administrator"),
     ] {
         let origin = Origin::start(vec![vec![tls, Say(OK)]]).await;
         let client = trusting(&config(None), if is_trusted { certificate } else { others.clone() });
