@@ -1,10 +1,11 @@
-//! The cost of a node between clients and their central proxy (`[central_proxy]`): how much later a page or a tunnel is there than from that proxy
-//! itself, and the memory of idle tunnels. HAProxy does the same in the same place, if it is installed. The central proxy here answers at once.
+//! Measures the overhead of a node in front of a central proxy (`[central_proxy]`): the added latency for pages and
+//! tunnels, and the memory of idle tunnels. HAProxy is measured in the same role if it is installed. The simulated
+//! central proxy responds immediately.
 //!
 //!     cargo run -p imirror-tests --example front_figures -- [REQUESTS [TUNNELS]]
 //!
-//! `IMIRROR_BIN` names another program than the one beside this, such as an optimised one. A tool, no test: it looks at the clock and
-//! judges nothing.
+//! Set `IMIRROR_BIN` to measure another binary, such as a release build. This is a benchmark, so it reports timings
+//! without judging them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -20,7 +21,7 @@ const GET: &str = "GET http://example.org/ HTTP/1.1\r\nHost: example.org\r\nUser
 const CONNECT: &str = "CONNECT example.org:443 HTTP/1.1\r\nHost: example.org:443\r\n\r\n";
 const CONNECTED: &str = "HTTP/1.1 200 OK\r\n\r\n";
 
-/// As much as it takes to relay what its clients say of packages, too.
+/// A minimal HAProxy configuration that also routes package requests to the node.
 const HAPROXY: &str = "
 global
   maxconn 8000
@@ -81,7 +82,8 @@ fn main() {
     }
 }
 
-/// A proxy that has each answer ready. Whoever comes by way of another says for whom.
+/// Starts a proxy with canned responses. With `is_introduced`, it expects each connection to identify the original
+/// client first.
 fn central(is_introduced: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -125,7 +127,7 @@ fn serve(stream: TcpStream, is_introduced: bool) {
     }
 }
 
-/// Ends with this program.
+/// A child process that is killed when dropped.
 struct Process(Child);
 
 impl Drop for Process {
@@ -135,7 +137,7 @@ impl Drop for Process {
     }
 }
 
-/// None where it is not installed.
+/// Starts HAProxy, or returns `None` if it is not installed.
 fn haproxy(central: SocketAddr, node: &Node) -> Option<(Process, SocketAddr)> {
     let (listen, file) = (free_port(), node.dir().join("haproxy.cfg"));
     let words = [("LISTEN", listen.to_string()), ("NODE", node.address()), ("CENTRAL", central.to_string())];
@@ -156,7 +158,7 @@ fn open(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Sends this, and reads an answer that ends as this one does.
+/// Sends `question` and reads until the response ends with the same bytes as `answer`.
 fn ask(stream: &mut TcpStream, question: &str, answer: &str) {
     stream.write_all(question.as_bytes()).unwrap();
     let end = &answer.as_bytes()[answer.len().saturating_sub(5)..];
@@ -181,7 +183,7 @@ fn say(what: &str, times: usize, mut ask: impl FnMut()) {
     println!("  {what:<28} {:>7.3} ms (p10) {:>7.3} (p50) {:>7.3} (p90)", at(10), at(50), at(90));
 }
 
-/// In KiB.
+/// Returns the resident memory of a process, in KiB.
 fn memory(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();

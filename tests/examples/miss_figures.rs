@@ -1,12 +1,13 @@
-//! The processor time of a large miss, beside nginx as a caching proxy and BLAKE3 alone, in turn.
+//! Measures the CPU time of a large cache miss, alternating with nginx as a caching proxy and with BLAKE3 hashing
+//! alone.
 //!
 //!     cargo run -p imirror-tests --example miss_figures -- [ROUNDS]
 //!
-//! Needs nginx. `IMIRROR_BIN` names another program than the one beside this, such as an optimised one. A tool, no test: it looks at the
-//! clock and judges nothing.
+//! Requires nginx. Set `IMIRROR_BIN` to measure another binary, such as a release build. This is a benchmark, so it
+//! reports timings without judging them.
 //!
-//! The host of a virtual machine may take back memory that is free. Whoever writes to it next waits for it, which can cost more than the miss
-//! itself. So the memory for a miss is used right before it, and what has been stored is removed after it.
+//! A hypervisor may reclaim a guest's free memory, and faulting it back in can cost more than the miss itself. The
+//! benchmark therefore touches the memory just before each miss and removes the cached file afterwards.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::fs::File;
@@ -75,7 +76,7 @@ fn main() {
     say("BLAKE3 alone", hashing);
 }
 
-/// Processor time that a process spends on this, also after the client has its answer.
+/// Returns the CPU time that a process spends on `work`, including any after the client has its response.
 fn cost(pid: u32, work: impl FnOnce()) -> Duration {
     let rest = || {
         let mut last = processor_time(pid);
@@ -93,7 +94,7 @@ fn cost(pid: u32, work: impl FnOnce()) -> Duration {
     rest() - before
 }
 
-/// Fetches a file and lets the kernel throw it away, so that the client leaves the processor to the server (`MSG_TRUNC`, tcp(7)).
+/// Downloads a file and discards it in the kernel (`MSG_TRUNC`, see tcp(7)), so that the client uses little CPU time.
 fn fetch(address: SocketAddr, target: &str) {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
@@ -118,7 +119,7 @@ fn say(who: &str, mut costs: Vec<Duration>) {
     println!("{who:<13} {:.2} s (median), {:.2} to {:.2}", at(costs.len() / 2), at(0), at(costs.len() - 1));
 }
 
-/// One nginx as a single process, in a folder of its own; killed when dropped.
+/// A single-process nginx in a temporary directory. It is killed when dropped.
 struct Nginx {
     folder: TempDir,
     address: SocketAddr,
@@ -153,7 +154,7 @@ impl Nginx {
         nginx
     }
 
-    /// Removes what it has stored.
+    /// Empties nginx's cache.
     fn forget(&self) {
         for file in std::fs::read_dir(self.folder.path().join("cache")).unwrap() {
             std::fs::remove_file(file.unwrap().path()).unwrap();

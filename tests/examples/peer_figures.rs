@@ -1,10 +1,10 @@
-//! The cost of other nodes: memory while nothing happens, and one client that asks for one thing after the other: how much later a hit at a
-//! peer begins than one here, and how much later a miss than at a node that is alone. Real nodes on loopback, of which there may be many.
+//! Measures the overhead of peers, using real nodes on loopback. It reports idle memory, the latency of a peer hit
+//! compared with a local hit, and the latency of a miss compared with that on a standalone node.
 //!
 //!     cargo run -p imirror-tests --example peer_figures -- [OBJECTS [NODES]]
 //!
-//! `IMIRROR_BIN` names another program than the one beside this, such as an optimised one. A tool, no test: it looks at the clock and
-//! judges nothing. What a transfer costs in processor time is measured by `cargo bench -p imirror --bench peer_path`.
+//! Set `IMIRROR_BIN` to measure another binary, such as a release build. This is a benchmark, so it reports timings
+//! without judging them. For the CPU time of a transfer, run `cargo bench -p imirror --bench peer_path`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::net::SocketAddr;
@@ -17,10 +17,10 @@ use imirror_tests::origin::{Origin, Page};
 
 const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 const SIZE: usize = 100_000;
-/// For inventories to arrive, and for what has landed to be on the disk.
+/// Time for inventories to propagate and for committed objects to reach the disk.
 const SETTLING: Duration = Duration::from_secs(2);
 
-/// For all nodes to know each other.
+/// Timeout for all nodes to discover each other.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 fn main() {
@@ -89,7 +89,7 @@ fn start(origin: &Origin, address: SocketAddr, seeds: &str) -> Node {
     node
 }
 
-/// One connection.
+/// A client that sends all its requests on one connection.
 struct Client<'a> {
     connection: Connection,
     origin: &'a Origin,
@@ -100,7 +100,7 @@ impl<'a> Client<'a> {
         Self { connection: Connection::open(&node.address()), origin }
     }
 
-    /// How long until the first byte of the body is here; then the rest is read.
+    /// Downloads a file and returns the time to the first byte of its body.
     fn first_byte(&mut self, path: &str) -> Duration {
         let (url, host) = (self.origin.url(path), self.origin.address());
         let began = Instant::now();

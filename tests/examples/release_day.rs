@@ -1,11 +1,11 @@
-//! The day on which everybody wants the new release, beside what the wires need: clients that fetch one package after the other, through the
-//! nodes of a site whose lines and whose uplink are narrow, then through one node, then without any.
+//! Simulates a release day, when all clients download the same packages over slow links and a slow uplink. It compares
+//! a site, a single node and no cache with the theoretical minimum time.
 //!
 //!     cargo run -p imirror-tests --example release_day -- [NODES [CLIENTS [LINE [UPLINK [LIST]]]]]
 //!
-//! CLIENTS are those of each node, LINE and UPLINK are in MiB/s, LIST is the size of all packages in MiB. Needs root. `IMIRROR_BIN` names
-//! another program than the one beside this; `IMIRROR_SITE_ONLY` leaves out all but the site. A tool, no test: it looks at the clock and
-//! judges nothing.
+//! CLIENTS is the number of clients per node, LINE and UPLINK are in MiB/s, and LIST is the total package size in MiB.
+//! Requires root. Set `IMIRROR_BIN` to measure another binary, and `IMIRROR_SITE_ONLY` to skip the comparisons. This is
+//! a benchmark, so it reports timings without judging them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::sync::Barrier;
@@ -20,10 +20,10 @@ use imirror_tests::origin::{Origin, Page};
 const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
-/// As packages are: many are small, the few large ones are most of the bytes.
+/// A realistic mix of sizes: most packages are small, but a few large ones account for most of the bytes.
 const SIZES: [usize; 8] = [60 * KIB, 2 * MIB, 20 * KIB, 350 * KIB, 6 * MIB, 150 * KIB, 900 * KIB, 40 * KIB];
 
-/// A package as clients get it, in this order.
+/// A package that every client downloads.
 struct Package {
     path: String,
     size: usize,
@@ -35,7 +35,7 @@ fn main() {
     let (nodes, clients, line, uplink, list) = (wish(5), wish(4), wish(10), wish(40), wish(24));
     println!("{nodes} nodes with {clients} clients each, lines of {line} MiB/s, an uplink of {uplink} MiB/s");
     let lan = Lan::new(nodes + 1);
-    // Clients have no narrow line of their own.
+    // The clients' own link is not throttled.
     let clients_host = lan.host(nodes);
     (0..nodes).for_each(|place| lan.limit(place, &format!("{}bit", line * MIB * 8)));
     lan.limit_uplink(&format!("{}bit", uplink * MIB * 8));
@@ -71,13 +71,13 @@ fn main() {
     say("no node", &times, all as f64 * size / uplink);
 }
 
-/// New packages, small and large, of so many bytes at least.
+/// Publishes new packages of mixed sizes that total at least `bytes`.
 fn publish(origin: &Origin, name: &str, bytes: usize) -> Vec<Package> {
     let mut left = bytes;
     let mut packages = Vec::new();
     for (number, size) in SIZES.iter().cycle().enumerate() {
         let path = format!("/Packages/{name}{number}-1-1.x86_64.rpm");
-        // In place of the repository's metadata, which spares a node the question whether a package is still the same.
+        // A long lifetime stands in for repository metadata, which would spare the node from revalidating the package.
         origin.put(&path, Page::new(content(number as u64, *size)).saying("Cache-Control: max-age=86400"));
         packages.push(Package { path, size: *size });
         left = left.saturating_sub(*size);
@@ -88,7 +88,8 @@ fn publish(origin: &Origin, name: &str, bytes: usize) -> Vec<Package> {
     packages
 }
 
-/// Each client begins at the same moment and gets all packages through its gateway, on one connection. How long each took, in order.
+/// Starts all clients at once, each downloading every package through its gateway on one connection. Returns the time
+/// that each client took.
 fn fetch(
     from: &Host,
     origin: &Origin,

@@ -1,11 +1,11 @@
-//! Figures of a site of real nodes, each on a host of its own at one bridge: how soon they know each other, what they say while nothing
-//! happens (on the wire, with all heads and acknowledgements), what one costs, who fetches, and what the death of one costs.
+//! Measures a site of real nodes, each on its own simulated host: discovery time, idle traffic including packet headers
+//! and acknowledgements, resource use per node, upstream requests, and the cost of a node failure.
 //!
 //!     cargo run -p imirror-tests --example site_figures -- [NODES [IDLE_SECONDS [SETTLING_SECONDS]]]
 //!
-//! Needs root, and for more than 32 nodes greater tables of neighbours: the kernel counts those of all namespaces together
-//! (`net.ipv4.neigh.default.gc_thresh3`). `IMIRROR_BIN` names another program than the one beside this, such as one of another commit. A tool, no test: it looks at
-//! the clock and judges nothing.
+//! Requires root. For more than 32 nodes, raise `net.ipv4.neigh.default.gc_thresh3`, because the kernel counts the
+//! neighbours of all namespaces together. Set `IMIRROR_BIN` to measure another binary, such as that of another commit.
+//! This is a benchmark, so it reports timings without judging them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use imirror_tests::origin::{Origin, Page};
 use serde_json::Value;
 
 const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
-/// Clients of each node that want the same.
+/// The number of clients per node that request the same package.
 const CLIENTS: usize = 4;
 const MB: usize = 1_000_000;
 
@@ -26,7 +26,7 @@ fn main() {
     let mut wishes = std::env::args().skip(1).map(|word| word.parse::<u64>().expect("a number"));
     let nodes = wishes.next().unwrap_or(10).clamp(2, 200) as usize;
     let idle = Duration::from_secs(wishes.next().unwrap_or(30).max(1));
-    // News is told again for a minute.
+    // Wait for gossip to settle, because nodes repeat updates for a minute.
     let settling = Duration::from_secs(wishes.next().unwrap_or(75));
     let lan = Lan::new(nodes);
     let origin = Origin::start_on(lan.uplink().listen());
@@ -47,7 +47,7 @@ fn main() {
 }
 
 fn start(lan: &Lan, place: usize) -> Node {
-    // One address is enough to find all; multicast is not counted among what nodes say to each other.
+    // One seed is enough to find all nodes. Disabling mDNS keeps multicast out of the measured traffic.
     let more = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let mut node = Node::on(lan.host(place), &format!("n{place}"), &more).with_variable("IMIRROR_SITE_TOKEN", TOKEN);
     node.run();
@@ -60,7 +60,7 @@ fn memory_alone(lan: &Lan) -> u64 {
     resident(&node)
 }
 
-/// An object is stored at one: how long until the last of the others knows?
+/// Caches an object on one node and measures how long it takes until all others know of it.
 fn spread_of_news(origin: &Origin, site: &[Node]) {
     let path = "/Packages/known-1-1.x86_64.rpm";
     origin.put(path, Page::new(content(1, 20_000)));
@@ -70,7 +70,7 @@ fn spread_of_news(origin: &Origin, site: &[Node]) {
     say("a stored object known to all", seconds(began), "s (as far as one process can ask them all)");
 }
 
-/// All want the same new thing at once.
+/// Requests the same uncached package from all nodes at once.
 fn one_for_all(origin: &Origin, site: &[Node]) {
     let (path, body) = ("/Packages/new-1-1.x86_64.rpm", content(2, 5 * MB));
     origin.put(path, Page::new(body.clone()));
@@ -110,7 +110,7 @@ fn idling(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
     );
 }
 
-/// The holder dies while another node's client reads what it has.
+/// Kills the node that has an object while a client of another node is downloading it.
 fn death_of_a_source(lan: &Lan, origin: &Origin, site: &mut [Node]) {
     let (path, body) = ("/Packages/long-1-1.x86_64.rpm", content(3, MB));
     origin.put(path, Page::new(body).times(100));
@@ -145,7 +145,7 @@ fn death_of_a_source(lan: &Lan, origin: &Origin, site: &mut [Node]) {
     say("longest pause of a client whose source was killed", rest.as_secs_f64(), "s");
 }
 
-/// Waits until something is so at all of them.
+/// Waits until the status of every node satisfies `so`.
 fn wait(site: &[Node], so: impl Fn(&Value) -> bool) {
     let deadline = Instant::now() + Duration::from_secs(120);
     for node in site {
@@ -168,7 +168,7 @@ fn alive(status: &Value) -> usize {
     nodes_of(status).filter(|node| node["state"] == "alive").count()
 }
 
-/// In KiB.
+/// Returns the resident memory of a node, in KiB.
 fn resident(node: &Node) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();

@@ -1,5 +1,5 @@
-//! A real browser without a window (Debian's `chromium-headless-shell`), driven over the DevTools protocol: JSON that ends with
-//! a zero byte, over two pipes.
+//! Drives a headless browser (Debian's `chromium-headless-shell`) with the DevTools protocol, which is NUL-terminated
+//! JSON over two pipes.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Write};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// An answer that takes longer does not come.
+/// Timeout for a response from the browser.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A browser with one open page.
@@ -28,7 +28,7 @@ pub struct Browser {
 impl Browser {
     pub fn start() -> Self {
         let profile = tempfile::tempdir().unwrap();
-        // The protocol is spoken on the descriptors 3 and 4.
+        // Chromium reads commands from file descriptor 3 and writes responses to descriptor 4.
         let mut process = Command::new("sh")
             .args(["-c", "exec \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", "sh", "chromium-headless-shell"])
             .args(["--remote-debugging-pipe", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"])
@@ -72,7 +72,7 @@ impl Browser {
         browser
     }
 
-    /// One command of the protocol, with its result.
+    /// Sends a DevTools command and returns its result.
     pub fn call(&mut self, method: &str, params: Value) -> Value {
         self.last += 1;
         let mut command = json!({"id": self.last, "method": method, "params": params});
@@ -110,7 +110,7 @@ impl Browser {
         }
     }
 
-    /// The value of an expression, or of the promise that it is.
+    /// Evaluates a JavaScript expression and returns its value, awaiting it if it is a promise.
     pub fn eval(&mut self, expression: &str) -> Value {
         let params =
             json!({"expression": expression, "returnByValue": true, "awaitPromise": true, "userGesture": true});
@@ -119,7 +119,7 @@ impl Browser {
         result["result"]["value"].clone()
     }
 
-    /// Waits until a condition of the page is true.
+    /// Waits until a JavaScript condition is true on the page.
     pub fn wait_for(&mut self, condition: &str) {
         let wait = format!(
             "new Promise((done) => {{ const look = () => ({condition}) ? done(true) : setTimeout(look, 20); look(); }})"
@@ -127,7 +127,7 @@ impl Browser {
         self.eval(&wait);
     }
 
-    /// The text that a reader sees of an element.
+    /// Returns the visible text of the element that matches `selector`.
     pub fn text(&mut self, selector: &str) -> String {
         let text = self.eval(&format!("document.querySelector({selector:?})?.innerText ?? 'nothing is there'"));
         text.as_str().unwrap().to_owned()
@@ -138,13 +138,13 @@ impl Browser {
         self.call("Emulation.setDeviceMetricsOverride", size);
     }
 
-    /// `light` or `dark`.
+    /// Sets the preferred colour scheme to `light` or `dark`.
     pub fn prefer(&mut self, scheme: &str) {
         let features = json!([{"name": "prefers-color-scheme", "value": scheme}]);
         self.call("Emulation.setEmulatedMedia", json!({"features": features}));
     }
 
-    /// Pages opened from now on run no scripts, or do again.
+    /// Enables or disables JavaScript for pages that are opened afterwards.
     pub fn scripts(&mut self, run: bool) {
         self.call("Emulation.setScriptExecutionDisabled", json!({"value": !run}));
     }
@@ -158,7 +158,7 @@ impl Browser {
         }
     }
 
-    /// For people to look at: into the folder that `PAGE_SCREENSHOTS` names, if it does.
+    /// Saves a screenshot for manual inspection in the directory that `PAGE_SCREENSHOTS` names, if it is set.
     pub fn screenshot(&mut self, name: &str) {
         let Some(folder) = std::env::var_os("PAGE_SCREENSHOTS") else { return };
         let height = self.eval("document.documentElement.scrollHeight").as_u64().unwrap();
@@ -168,7 +168,7 @@ impl Browser {
         std::fs::write(Path::new(&folder).join(format!("{name}.png")), base64(shot["data"].as_str().unwrap())).unwrap();
     }
 
-    /// Errors and warnings in the console, and exceptions.
+    /// Returns the console errors, console warnings and exceptions so far.
     pub fn complaints(&self) -> Vec<String> {
         let complains = |event: &&Value| match event["method"].as_str().unwrap_or_default() {
             "Runtime.exceptionThrown" => true,
@@ -181,7 +181,7 @@ impl Browser {
         self.events.iter().filter(complains).map(ToString::to_string).collect()
     }
 
-    /// Every URL that was asked for.
+    /// Returns every URL that the browser has requested.
     pub fn requests(&self) -> Vec<String> {
         let sent = self.events.iter().filter(|event| event["method"] == "Network.requestWillBeSent");
         sent.map(|event| event["params"]["request"]["url"].as_str().unwrap().to_owned()).collect()

@@ -1,17 +1,17 @@
-//! A small HTTP/1.1 client that shows exactly what came.
+//! A minimal HTTP/1.1 client that exposes responses exactly as they were received.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// An answer as it came.
+/// A received response.
 #[derive(Debug, Clone)]
 pub struct Answer {
     pub status: u16,
-    /// Names in lower case.
+    /// The headers, with their names in lower case.
     pub fields: Vec<(String, String)>,
     pub body: Vec<u8>,
-    /// The body is as long as was announced, or its last chunk has come.
+    /// Whether the body has its announced length or its final chunk.
     pub complete: bool,
 }
 
@@ -21,7 +21,7 @@ impl Answer {
     }
 }
 
-/// One connection.
+/// A client connection on which tests send raw requests.
 pub struct Connection(BufReader<TcpStream>);
 
 impl Connection {
@@ -38,7 +38,7 @@ impl Connection {
         self.0.get_mut().write_all(request.as_bytes()).unwrap();
     }
 
-    /// Reads a head; the body is still to come.
+    /// Reads the status and headers of a response, leaving the body unread.
     pub fn head(&mut self) -> Option<(u16, Vec<(String, String)>)> {
         let mut line = String::new();
         self.0.read_line(&mut line).ok().filter(|n| *n > 0)?;
@@ -54,15 +54,15 @@ impl Connection {
         }
     }
 
-    /// At most `len` bytes of the body; fewer only when the connection ends.
+    /// Reads `len` bytes of the body, or fewer if the connection ends.
     pub fn read(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
-        // After an error there is what has come so far.
+        // After an error, return the bytes received so far.
         let _ = (&mut self.0).take(len as u64).read_to_end(&mut bytes);
         bytes
     }
 
-    /// A whole answer.
+    /// Reads a complete response. Set `head_only` for the response to a HEAD request.
     pub fn answer(&mut self, head_only: bool) -> Option<Answer> {
         let (status, fields) = self.head()?;
         let field = |name: &str| fields.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
@@ -99,12 +99,12 @@ impl Connection {
     }
 }
 
-/// One request on a connection of its own. `fields` are whole lines.
+/// Sends one request on a new connection. Each element of `fields` is a complete header line.
 pub fn request(address: &str, method: &str, target: &str, host: &str, fields: &[&str]) -> Answer {
     request_over(Connection::open(address), method, target, host, fields)
 }
 
-/// The only request on this connection.
+/// Sends one request with `Connection: close` on an existing connection.
 pub fn request_over(mut connection: Connection, method: &str, target: &str, host: &str, fields: &[&str]) -> Answer {
     let fields: String = fields.iter().map(|line| format!("{line}\r\n")).collect();
     connection.send(&format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{fields}Connection: close\r\n\r\n"));

@@ -1,7 +1,7 @@
-//! The parts of the end-to-end tests: the real node as a process, an origin that counts and misbehaves as told, and a
-//! client that sends just the bytes it is told to. Failures here are panics: everything in this crate is a test.
+//! Fixtures for the end-to-end tests: a real node process, an upstream server that counts traffic and injects faults,
+//! and a raw HTTP client. This crate is only used by tests, so it panics on failure.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
-#![allow(clippy::disallowed_methods)] // Other processes are waited for on the real clock.
+#![allow(clippy::disallowed_methods)] // Waiting for other processes needs the real clock.
 
 pub mod browser;
 pub mod http;
@@ -17,7 +17,7 @@ pub mod tls;
 
 use sha2::Digest;
 
-/// Bytes that look random and are the same each time.
+/// Returns `len` pseudo-random bytes that depend only on `seed`.
 pub fn content(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     (0..len)

@@ -1,8 +1,9 @@
-//! A machine in a box: all that this one has, or another system, seen through an overlay that is thrown away, with a systemd of its own and
-//! the network of a host of a [`crate::netns::Lan`]. What is installed, started and configured there is seen by nobody else. Needs root.
+//! A disposable container for tests. It runs its own systemd on an overlay of this machine's or another root file
+//! system, and uses the network of a host in a [`crate::netns::Lan`]. Changes inside are not visible outside. Requires
+//! root.
 //!
-//! It is held by a process that ends when its standard input does, and takes everything with it: nothing is left behind, not even by a
-//! test that was killed.
+//! A holder process removes the container when its standard input closes, so nothing is left behind even if the test is
+//! killed.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -13,9 +14,12 @@ use tempfile::TempDir;
 
 use crate::netns::Host;
 
-/// `$1` is a folder of the test's, `$2` the network, `$3` the name of the machine, `$4` the root of its system. What might be in the way of a package on this
-/// machine is taken away: what a node has left that was run here, that services may not be started, that manual pages are left out or made an index of, timers that would fetch
-/// something. The kernel is everybody's: `/proc/sys` cannot be written, but for two files that stand in for what packages want to set.
+/// The script that sets up and holds the container. `$1` is the test's directory, `$2` the network namespace, `$3` the
+/// host name and `$4` the root file system.
+///
+/// It removes anything that could interfere with a package test: state from an earlier node, the policy against
+/// starting services, the exclusion and indexing of manual pages, and systemd timers. Because the kernel is shared,
+/// `/proc/sys` is read-only, except for two stand-in files that packages write to.
 const HOLDER: &str = r#"
 box=$1/box root=$1/box/root
 mkdir "$box"
@@ -62,7 +66,7 @@ for _ in $(seq 100); do
   sleep 0.05
 done"#;
 
-/// The first process of the machine; says its number outside.
+/// The container's first process. It prints its PID as seen from outside, and then starts systemd.
 const INIT: &str = r#"
 read -r number _ < /proc/self/stat
 mount -t proc proc "$1/proc"
@@ -79,22 +83,22 @@ rmdir .outside
 echo "$number"
 exec env -i container=imirror-test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --unit=box.target --show-status=no > /dev/null 2>&1"#;
 
-/// A running machine; ended and forgotten when dropped.
+/// A running container, which is stopped and removed when dropped.
 pub struct Machine {
     holder: Child,
-    /// Its first process, as it is numbered here.
+    /// The PID of the container's first process, as seen from outside.
     init: String,
     dir: TempDir,
     host: Host,
 }
 
 impl Machine {
-    /// Starts it and waits until services can be started there.
+    /// Starts a container from this machine's root file system, and waits until it can start services.
     pub fn start(host: &Host, name: &str) -> Self {
         Self::start_system(Path::new("/"), host, name)
     }
 
-    /// The same with another system, which has at least a shell and systemd.
+    /// Like `start`, but with another root file system, which must have a shell and systemd.
     pub fn start_system(root: &Path, host: &Host, name: &str) -> Self {
         assert!(rustix::process::getuid().is_root(), "a machine in a box needs root");
         let dir = tempfile::tempdir().unwrap();
@@ -120,17 +124,17 @@ impl Machine {
         &self.host
     }
 
-    /// A folder that is `/mnt` there.
+    /// Returns the directory that is mounted at `/mnt` in the container.
     pub fn shared(&self) -> PathBuf {
         self.dir.path().join("shared")
     }
 
-    /// A path there, as this process can open it.
+    /// Translates a path in the container into one that this process can open.
     pub fn path(&self, path: &str) -> PathBuf {
         Path::new("/proc").join(&self.init).join("root").join(path.trim_start_matches('/'))
     }
 
-    /// A shell there, of root, in `/mnt`, which says yes to whatever it is asked.
+    /// Returns a command that runs a shell line in the container as root, in `/mnt`, answering yes to every prompt.
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--mount", "--pid", "--ipc", "--uts", "--net", "--target", &self.init, "--"]);
@@ -149,7 +153,7 @@ impl Machine {
         self.command(line).output().unwrap().status.success()
     }
 
-    /// Returns the output of a line of shell; it must not fail.
+    /// Runs a shell line in the container and returns its output. Panics if it fails.
     pub fn shell(&self, line: &str) -> String {
         let ran = self.command(line).output().unwrap();
         let said = String::from_utf8_lossy(&ran.stdout).into_owned();
@@ -157,7 +161,7 @@ impl Machine {
         said
     }
 
-    /// Waits until something is so.
+    /// Waits until `done` returns true. Panics after 60 seconds.
     pub fn wait_for(&self, what: &str, done: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !done() {

@@ -1,11 +1,11 @@
-//! Mounts that only some processes see and that vanish with the test, however it ends.
+//! A private mount namespace, whose mounts disappear however the test ends.
 
 use std::ffi::OsStr;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// A mount namespace, held by a process that ends when its standard input does.
+/// A mount namespace, held by a process that exits when its standard input closes.
 pub struct Namespace {
     holder: Child,
 }
@@ -19,13 +19,13 @@ impl Namespace {
             unshare.arg("--map-root-user");
         }
         let mut holder = unshare.arg("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        // When the byte comes back, `cat` runs, in the new namespace.
+        // The echoed byte shows that `cat` is running in the new namespace.
         holder.stdin.as_mut().unwrap().write_all(b".").unwrap();
         holder.stdout.as_mut().unwrap().read_exact(&mut [0]).expect("a mount namespace can be made");
         Self { holder }
     }
 
-    /// A command that runs inside.
+    /// Returns a command that runs in the namespace.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--mount", "--target", &self.holder.id().to_string()]);
@@ -36,19 +36,19 @@ impl Namespace {
         command
     }
 
-    /// Runs a line of shell inside; `$1` is `path`.
+    /// Runs a shell line in the namespace, with `path` as `$1`.
     pub fn shell(&self, line: &str, path: &Path) {
         let ran = self.command("sh").args(["-ec", line, "sh"]).arg(path).output().unwrap();
         assert!(ran.status.success(), "{line}: {ran:?}");
     }
 
-    /// Mounts an empty file system in memory on a folder, which is made.
+    /// Creates a directory and mounts an empty tmpfs on it.
     pub fn mount_memory(&self, folder: &Path, options: &str) {
         std::fs::create_dir_all(folder).unwrap();
         self.shell(&format!("mount -t tmpfs -o {options} tmpfs \"$1\""), folder);
     }
 
-    /// A path inside as this process can open it.
+    /// Translates a path in the namespace into one that this process can open.
     pub fn path(&self, path: &Path) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
         root.join(path.strip_prefix("/").unwrap())

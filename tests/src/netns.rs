@@ -1,8 +1,8 @@
-//! A LAN in a box: hosts in network namespaces, each with an `eth0` at one bridge. Multicast works; cables can be cut, slowed
-//! down and mended. Needs root.
+//! A simulated LAN. Each host is a network namespace whose `eth0` is connected to one bridge. Multicast works, and
+//! links can be cut, throttled and restored. Requires root.
 //!
-//! The bridge is held by a process that ends when its standard input does. It takes everything with it, also what was started
-//! on the hosts: nothing is left behind, not even by a test that was killed.
+//! A holder process removes the LAN and kills all processes on its hosts when its standard input closes, so nothing is
+//! left behind even if the test is killed.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Makes the folder of names private, says that it has, waits, and ends what runs on the hosts.
+/// The holder script. It mounts a private `/run/netns`, reports that it is ready, waits, and then kills the processes
+/// on all hosts.
 const HOLDER: &str = "
 mkdir -p /run/netns
 mount -t tmpfs tmpfs /run/netns
@@ -25,8 +26,8 @@ for host in /run/netns/*; do
   for process in $(ip netns pids \"${host##*/}\"); do kill -KILL \"$process\" || true; done
 done";
 
-/// `$1` is the number of hosts; IPv4 is left out when `$2` is empty. Duplicate addresses are not looked for, so that
-/// addresses can be used at once.
+/// The script that creates the bridge and `$1` hosts, without IPv4 if `$2` is empty. Duplicate address detection is
+/// disabled so that addresses are usable immediately.
 const CABLING: &str = "
 no_dad() { ip netns exec \"$1\" sh -c 'echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad'; }
 echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad
@@ -59,7 +60,7 @@ table bridge lan {
 }
 END";
 
-/// Runs a test on a thread whose network, and that of all it starts, is loopback alone. It is gone with them.
+/// Runs a test on a thread in a new network namespace that has only loopback. Child processes inherit the namespace.
 pub fn on_loopback_alone(test: impl FnOnce() + Send + 'static) {
     let inside = move || {
         #[expect(deprecated, reason = "deprecated for what it does to file descriptors, which are not touched here")]
@@ -72,28 +73,28 @@ pub fn on_loopback_alone(test: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Hosts at one bridge, counted from 0.
+/// A set of hosts on one bridge, indexed from 0.
 pub struct Lan {
     holder: Child,
     hosts: Vec<Host>,
     uplink: Host,
 }
 
-/// A host; what was begun there goes on after the LAN is gone, but reaches nobody.
+/// A host in the LAN. Its sockets can outlive the LAN, but then cannot reach anything.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// As this process can open it.
+    /// The path under which this process can open the host's network namespace.
     namespace: PathBuf,
     address: IpAddr,
 }
 
 impl Lan {
-    /// `n` hosts with the addresses `10.77.0.1`, `fd77::1`, `fe80::1` and so on.
+    /// Creates `n` hosts with the addresses `10.77.0.1`, `fd77::1`, `fe80::1` and so on.
     pub fn new(n: usize) -> Self {
         Self::cabled(n, true)
     }
 
-    /// `n` hosts without IPv4.
+    /// Creates `n` hosts without IPv4.
     pub fn ipv6_only(n: usize) -> Self {
         Self::cabled(n, false)
     }
@@ -127,56 +128,57 @@ impl Lan {
         &self.hosts[i]
     }
 
-    /// The host at the beginning of the world: it is at the bridge itself, and no cut between hosts concerns it.
+    /// Returns the host that stands for the internet. It is on the bridge itself, so partitions between hosts do not
+    /// affect it.
     pub fn uplink(&self) -> &Host {
         &self.uplink
     }
 
-    /// A command that runs on a host.
+    /// Returns a command that runs on host `i`.
     pub fn run_in(&self, i: usize, program: impl AsRef<OsStr>) -> Command {
         self.hosts[i].command(program)
     }
 
-    /// Both directions get no faster than this, as `tc` writes it: `10mbit`.
+    /// Limits the link of host `i` in both directions. `rate` uses `tc` syntax, such as `10mbit`.
     pub fn limit(&self, i: usize, rate: &str) {
         let line = "tc qdisc replace dev \"p$1\" root tbf rate \"$2\" burst 64kb latency 200ms
             tc -n \"h$1\" qdisc replace dev eth0 root tbf rate \"$2\" burst 64kb latency 200ms";
         self.shell(line, &[&number(i), rate]);
     }
 
-    /// Limits the rate of everything that comes from the world.
+    /// Limits the rate of all traffic from the uplink.
     pub fn limit_uplink(&self, rate: &str) {
         self.shell("tc qdisc replace dev br0 root tbf rate \"$1\" burst 64kb latency 50ms", &[rate]);
     }
 
-    /// Nothing comes or goes any more, and nobody is told.
+    /// Silently drops all packets to and from host `i`.
     pub fn cut(&self, i: usize) {
         self.shell("nft add element bridge lan cut \"{ p$1 }\"", &[&number(i)]);
     }
 
-    /// Takes back [`Self::cut`].
+    /// Undoes [`Self::cut`].
     pub fn heal(&self, i: usize) {
         self.shell("nft delete element bridge lan cut \"{ p$1 }\"", &[&number(i)]);
     }
 
-    /// None of these hosts and none of those reach each other any more.
+    /// Partitions the network, dropping all packets between `these` and `those`.
     pub fn part(&self, these: &[usize], those: &[usize]) {
         for (a, b) in these.iter().flat_map(|a| those.iter().map(move |b| (number(*a), number(*b)))) {
             self.shell("nft add element bridge lan apart \"{ p$1 . p$2, p$2 . p$1 }\"", &[&a, &b]);
         }
     }
 
-    /// Takes back every [`Self::part`].
+    /// Undoes every [`Self::part`].
     pub fn unite(&self) {
         self.shell("nft flush set bridge lan apart", &[]);
     }
 
-    /// Bytes that have come over this host's cable from it, those of all heads among them.
+    /// Returns the number of bytes that host `i` has sent, including packet headers.
     pub fn sent_by(&self, i: usize) -> u64 {
         self.counted(i).0
     }
 
-    /// The same, and packets.
+    /// Returns the numbers of bytes and packets that host `i` has sent.
     pub fn counted(&self, i: usize) -> (u64, u64) {
         let shown = self.shell("ip -json -stats link show dev \"p$1\"", &[&number(i)]);
         let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
@@ -184,7 +186,8 @@ impl Lan {
         (received["bytes"].as_u64().unwrap(), received["packets"].as_u64().unwrap())
     }
 
-    /// Runs shell where the bridge is and the hosts have names: `h1` with `eth0`, whose other end is `p1`, and so on. What it said.
+    /// Runs a shell script in the bridge's namespace and returns its output. There, the first host is `h1` and its
+    /// bridge port is `p1`, and so on.
     pub fn shell(&self, lines: &str, arguments: &[&str]) -> String {
         let mut command = Command::new("nsenter");
         command.args(["--net", "--mount", "--target", &self.holder.id().to_string(), "--", "sh", "-ec", lines, "sh"]);
@@ -194,7 +197,7 @@ impl Lan {
     }
 }
 
-/// As the names of interfaces have it.
+/// Converts a host index into the number in its namespace and interface names, which start at 1.
 fn number(i: usize) -> String {
     (i + 1).to_string()
 }
@@ -207,17 +210,17 @@ impl Drop for Lan {
 }
 
 impl Host {
-    /// At which other hosts reach this one: IPv4 if the LAN has it.
+    /// Returns the host's address, which is IPv4 if the LAN has IPv4.
     pub fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// Its network, as this process can open it.
+    /// Returns the path of the host's network namespace.
     pub(crate) fn namespace(&self) -> &Path {
         &self.namespace
     }
 
-    /// A command that runs on this host.
+    /// Returns a command that runs on this host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         let mut option = std::ffi::OsString::from("--net=");
@@ -226,7 +229,8 @@ impl Host {
         command
     }
 
-    /// Does some work on a thread of this host. A socket that is made there stays there, whoever uses it later.
+    /// Runs `work` on a thread in this host's network namespace. Sockets created there stay in that namespace,
+    /// whichever thread uses them later.
     pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let on_host = || {
             let namespace = File::open(&self.namespace).unwrap();
@@ -237,7 +241,7 @@ impl Host {
         done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Listens at this host's address, on a port of the system's choice.
+    /// Listens on an ephemeral port at this host's address.
     pub fn listen(&self) -> TcpListener {
         self.within(|| TcpListener::bind((self.address, 0)).unwrap())
     }

@@ -1,4 +1,4 @@
-//! The real program as a process, with folders of its own.
+//! Runs the real `imirror` binary as a node with its own temporary directories.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -14,21 +14,22 @@ use crate::http::{Answer, Connection, request_over};
 use crate::namespace::Namespace;
 use crate::netns::Host;
 
-/// A running node; killed and forgotten when dropped.
+/// A node process. Dropping it kills the process and removes its directories.
 pub struct Node {
     dir: TempDir,
     address: SocketAddr,
     process: Option<Child>,
-    /// Added to the environment of the process and of commands.
+    /// Extra environment variables for the node and its subcommands.
     environment: Vec<(&'static str, String)>,
     namespace: Option<Namespace>,
     host: Option<Host>,
-    /// Programs that run the program.
+    /// A command prefix under which the binary is run.
     wrapper: Vec<String>,
 }
 
 impl Node {
-    /// Starts a node that may reach the given addresses; `more` is added to its configuration (tables only).
+    /// Starts a node that may connect to the addresses in `allow`. `more` is appended to its configuration and must
+    /// consist of TOML tables.
     pub fn start(allow: &[&str], more: &str) -> Self {
         Self::start_at(free_port(), allow, more)
     }
@@ -39,7 +40,7 @@ impl Node {
         node
     }
 
-    /// A node that is not started yet.
+    /// Configures a node without starting it.
     pub fn new(address: SocketAddr, allow: &[&str], more: &str) -> Self {
         Self::configured(address, |folders| {
             format!(
@@ -49,8 +50,8 @@ impl Node {
         })
     }
 
-    /// A node on a host of a [`crate::netns::Lan`], not started yet. All but its name is as it is without a configuration;
-    /// `more` is added to that (tables only).
+    /// Configures a node on a host of a [`crate::netns::Lan`] without starting it. Network settings keep their
+    /// defaults. `more` is appended to the configuration and must consist of TOML tables.
     pub fn on(host: &Host, name: &str, more: &str) -> Self {
         let mut node = Self::configured(SocketAddr::new(host.address(), 3142), |folders| {
             format!("name = \"{name}\"\n{folders}{more}")
@@ -72,13 +73,13 @@ impl Node {
         self
     }
 
-    /// Runs the node and its commands in this namespace: only they see what is mounted there.
+    /// Runs the node and its subcommands in a private mount namespace.
     pub fn inside(mut self, namespace: Namespace) -> Self {
         self.namespace = Some(namespace);
         self
     }
 
-    /// The program is run by another one, such as `env`.
+    /// Runs the binary under a wrapper command, such as `env`.
     pub fn under(mut self, wrapper: &[&str]) -> Self {
         self.wrapper = wrapper.iter().map(ToString::to_string).collect();
         self
@@ -88,7 +89,7 @@ impl Node {
         self.namespace.as_ref().expect("a namespace")
     }
 
-    /// Starts the process (again) and waits until it serves.
+    /// Starts or restarts the process, and waits until it responds to requests.
     pub fn run(&mut self) {
         let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join("node.log")).unwrap();
         let child = self.command(&["run"]).stdout(Stdio::null()).stderr(log).spawn().expect("imirror is built");
@@ -96,7 +97,8 @@ impl Node {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             if self.connect().is_ok() {
-                // Accepted by the kernel; served when there is an answer (403 where loopback is not permitted).
+                // The kernel accepts connections before the node is ready, so wait for a response. Any status will do,
+                // including 403.
                 self.ask("GET", "/-/health", &self.address(), &[]);
                 return;
             }
@@ -106,7 +108,7 @@ impl Node {
         }
     }
 
-    /// A verb of the command line for this node.
+    /// Returns a command that runs an `imirror` subcommand with this node's configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
         self.command_under(&[], arguments)
     }
@@ -129,12 +131,12 @@ impl Node {
         command
     }
 
-    /// Runs `doctor` as on a machine without a network: it asks the machine's name servers.
+    /// Runs `doctor` without a network, because it would otherwise query the machine's name servers.
     pub fn doctor(&self) -> Output {
         self.command_under(&["unshare", "--map-root-user", "--net"], &["doctor"]).output().unwrap()
     }
 
-    /// Its host has another address now.
+    /// Updates the node's address after its host has been given a new one.
     pub fn moved_to(&mut self, ip: std::net::IpAddr) {
         self.address.set_ip(ip);
     }
@@ -162,7 +164,7 @@ impl Node {
         std::fs::read_to_string(self.dir.path().join("node.log")).unwrap_or_default()
     }
 
-    /// GET of a URL through the proxy.
+    /// Sends a GET request for `url` through the node.
     pub fn get(&self, url: &str) -> Answer {
         self.get_with(url, &[])
     }
@@ -172,7 +174,7 @@ impl Node {
         self.ask("GET", url, host, fields)
     }
 
-    /// Any request, from the host where the node is.
+    /// Sends a request to the node from its own host.
     pub fn ask(&self, method: &str, target: &str, host: &str, fields: &[&str]) -> Answer {
         let stream = self.connect().expect("the node accepts connections");
         request_over(Connection::over(stream), method, target, host, fields)
@@ -185,7 +187,7 @@ impl Node {
         }
     }
 
-    /// As a power cut would.
+    /// Kills the node with SIGKILL to simulate a crash.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill().unwrap();
@@ -193,7 +195,7 @@ impl Node {
         }
     }
 
-    /// As an operator would; waits for the end.
+    /// Stops the node with SIGTERM and asserts that it exits successfully.
     pub fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
             let ok = Command::new("kill").arg(process.id().to_string()).status().unwrap().success();
@@ -201,23 +203,23 @@ impl Node {
         }
     }
 
-    /// Returns the answer of `status --json`.
+    /// Returns the parsed output of `status --json`.
     pub fn status(&self) -> serde_json::Value {
         let shown = self.command(&["status", "--json"]).output().unwrap();
         serde_json::from_slice(&shown.stdout).unwrap_or_else(|_| panic!("{shown:?}"))
     }
 
-    /// Waits until the index names so many objects.
+    /// Waits until the cache holds exactly this many objects.
     pub fn wait_for_objects(&self, objects: u64) {
         self.wait_for(|| self.status()["cache"]["objects"] == objects);
     }
 
-    /// Waits until the log has these words.
+    /// Waits until the node's log contains `words`.
     pub fn wait_for_words(&self, words: &str) {
         self.wait_for(|| self.log().contains(words));
     }
 
-    /// Waits until something is so.
+    /// Waits until `done` returns true. Panics after 30 seconds.
     pub fn wait_for(&self, done: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !done() {
@@ -226,17 +228,17 @@ impl Node {
         }
     }
 
-    /// Tells the process to stop; the caller looks whether it does.
+    /// Sends a signal, such as `-TERM`, to the node without waiting for its effect.
     pub fn signal(&self, signal: &str) {
         assert!(Command::new("kill").arg(signal).arg(self.pid().to_string()).status().unwrap().success());
     }
 
-    /// Waits for the end of a process that was told to stop; its exit code.
+    /// Waits for the process to exit and returns its exit code.
     pub fn ended(&mut self) -> Option<i32> {
         self.process.take().unwrap().wait().unwrap().code()
     }
 
-    /// Files of stored contents.
+    /// Returns the paths of the cached objects' content files.
     pub fn objects(&self) -> Vec<PathBuf> {
         let mut found = Vec::new();
         let folder = self.dir.path().join("cache/objects");
@@ -262,15 +264,15 @@ impl Drop for Node {
     }
 }
 
-/// How long a process has worked, in steps of 10 ms (`utime` and `stime` of `/proc/PID/stat`, proc(5)).
+/// Returns the CPU time of a process with 10 ms resolution (`utime` plus `stime` in `/proc/PID/stat`, see proc(5)).
 pub fn processor_time(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
-    // The name, which may contain anything, stands in parentheses before.
+    // Skip past the process name, which is in parentheses and may contain any character.
     let ticks = stat.rsplit(')').next().into_iter().flat_map(str::split_whitespace).skip(11).take(2);
     Duration::from_millis(10 * ticks.map(|ticks| ticks.parse::<u64>().expect("a number")).sum::<u64>())
 }
 
-/// The program that the tests were built beside, or the one that `IMIRROR_BIN` names.
+/// Returns the binary that `IMIRROR_BIN` names, or else the one that was built with the tests.
 pub fn program() -> PathBuf {
     std::env::var_os("IMIRROR_BIN").map(PathBuf::from).unwrap_or_else(|| {
         let me = std::env::current_exe().unwrap();
@@ -278,9 +280,10 @@ pub fn program() -> PathBuf {
     })
 }
 
-/// An address on loopback that nobody uses, and that no other program gets by chance as long as this one runs. It is held by a socket that
-/// does not listen: connections are refused, whoever wants this very port can have it (`SO_REUSEADDR`, socket(7)), and to those who
-/// take any port the kernel gives another one.
+/// Reserves a loopback port for the lifetime of this process.
+///
+/// A bound socket that does not listen holds the port. Connections are refused, and the kernel does not assign the port
+/// to anyone else, but a server can still bind it explicitly (`SO_REUSEADDR`, see socket(7)).
 pub fn free_port() -> SocketAddr {
     let flags = rustix::net::SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None).unwrap();

@@ -1,4 +1,5 @@
-//! An upstream that counts what it sends and misbehaves as told. Its counts are the judge of what crossed the uplink.
+//! An upstream server that records what it sends and injects faults on request. Tests use its counts to measure uplink
+//! traffic.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,63 +14,63 @@ fn loopback() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").unwrap()
 }
 
-/// The answer for a path.
+/// The response that the server gives for a path.
 #[derive(Debug, Clone)]
 pub struct Page {
     pub status: u16,
     pub body: Arc<Vec<u8>>,
-    /// The content is the body so many times.
+    /// How many times `body` is repeated to form the content.
     pub times: usize,
     pub etag: Option<String>,
     pub modified: Option<String>,
     pub trouble: Trouble,
-    /// Whole lines that are added to the head.
+    /// Additional response header lines.
     pub fields: Vec<String>,
 }
 
-/// How it goes wrong.
+/// A fault or unusual behaviour to inject into a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trouble {
     None,
-    /// Only this status and a short text.
+    /// Responds with this status and a short text.
     Status(u16),
-    /// 403 to whatever comes through a proxy.
+    /// Responds with 403 to any request that has a `Via` header.
     NotForNodes,
-    /// The connection is cut after so many bytes of the content, this many times.
+    /// Closes the connection at this content offset, for this many requests.
     CutAt(usize, usize),
-    /// Nothing comes after so many bytes of the content until `release` is called.
+    /// Stalls at this content offset until `release` is called.
     StallAt(usize),
-    /// The announced length is longer than what comes.
+    /// Announces a longer body than it sends.
     TooShort,
-    /// `Range` is ignored.
+    /// Ignores `Range`.
     NoRanges,
-    /// 304 with the page's validators to each request that has a condition, whichever it is.
+    /// Responds with 304 to every conditional request, whether or not its validators match.
     NotModified,
-    /// The same, to requests without a condition too.
+    /// Responds with 304 even to unconditional requests.
     AlwaysNotModified,
-    /// Nothing comes, not even the head, until `release` is called.
+    /// Sends nothing, not even headers, until `release` is called.
     Mute,
-    /// It is to be had there.
+    /// Redirects to this URL with 302.
     MovedTo(String),
-    /// The length is not announced: the content ends with the connection.
+    /// Omits `Content-Length` and ends the body by closing the connection.
     NoLength,
-    /// The length is not announced: the content ends with a last chunk.
+    /// Uses chunked encoding instead of `Content-Length`.
     Chunked,
 }
 
-/// A request as it came.
+/// A request that the server has received.
 #[derive(Debug, Clone)]
 pub struct Seen {
     pub method: String,
     pub path: String,
-    /// Names in lower case.
+    /// The headers, with their names in lower case.
     pub fields: HashMap<String, String>,
     pub body: Vec<u8>,
-    /// Bytes of the answer's body that were sent.
+    /// The number of body bytes sent in response.
     pub sent: usize,
 }
 
-/// The server; it ends with the process.
+/// A handle to the upstream server, which runs until the test process exits.
 #[derive(Clone)]
 pub struct Origin(Arc<Shared>);
 
@@ -83,7 +84,7 @@ struct Shared {
 }
 
 impl Page {
-    /// With an entity tag made of the content and a date.
+    /// Creates a 200 response with an `ETag` derived from the content and a fixed `Last-Modified`.
     pub fn new(body: Vec<u8>) -> Self {
         Self {
             etag: Some(format!("\"{}\"", &sha256(&body)[..16])),
@@ -100,7 +101,7 @@ impl Page {
         Self { trouble, ..self }
     }
 
-    /// With a line more in the head.
+    /// Adds a response header line.
     pub fn saying(mut self, line: &str) -> Self {
         self.fields.push(line.into());
         self
@@ -110,7 +111,7 @@ impl Page {
         Self { status, ..self }
     }
 
-    /// A large content that nobody holds in memory.
+    /// Repeats the body, to serve large content without holding it in memory.
     pub fn times(self, times: usize) -> Self {
         Self { times, ..self }
     }
@@ -129,12 +130,12 @@ impl Origin {
         Self::start_with(loopback(), None)
     }
 
-    /// One that is asked over https.
+    /// Starts an HTTPS server on loopback.
     pub fn start_tls(identity: Arc<rustls::ServerConfig>) -> Self {
         Self::start_with(loopback(), Some(identity))
     }
 
-    /// One that is reached elsewhere, say at the uplink of a [`crate::netns::Lan`].
+    /// Starts a server on an existing listener, for example on the uplink of a [`crate::netns::Lan`].
     pub fn start_on(listener: TcpListener) -> Self {
         Self::start_with(listener, None)
     }
@@ -176,7 +177,7 @@ impl Origin {
         self.0.pages.lock().unwrap().insert(path.into(), page);
     }
 
-    /// Returns the present answer for a path.
+    /// Returns the response that is currently configured for a path.
     pub fn page(&self, path: &str) -> Page {
         self.0.pages.lock().unwrap()[path].clone()
     }
@@ -185,7 +186,7 @@ impl Origin {
         self.0.pages.lock().unwrap().remove(path);
     }
 
-    /// All files of a folder, under their relative paths.
+    /// Serves all files under `root` at their relative paths.
     pub fn put_tree(&self, root: &std::path::Path) {
         let mut folders = vec![root.to_owned()];
         while let Some(folder) = folders.pop() {
@@ -201,18 +202,18 @@ impl Origin {
         }
     }
 
-    /// Connections are closed without an answer while it is down.
+    /// Sets whether the server closes connections without responding.
     pub fn set_down(&self, down: bool) {
         self.0.down.store(down, Ordering::SeqCst);
     }
 
-    /// Lets stalled answers go on.
+    /// Lets stalled responses continue.
     pub fn release(&self) {
         *self.0.released.0.lock().unwrap() = true;
         self.0.released.1.notify_all();
     }
 
-    /// From now on answers stall again.
+    /// Undoes `release`, so that responses stall again.
     pub fn hold(&self) {
         *self.0.released.0.lock().unwrap() = false;
     }
@@ -223,12 +224,12 @@ impl Origin {
         drop(changed.wait_timeout_while(guard, Duration::from_secs(60), |released| !*released).unwrap());
     }
 
-    /// Requests for a path so far.
+    /// Returns the requests received for `path` so far.
     pub fn seen(&self, path: &str) -> Vec<Seen> {
         self.0.seen.lock().unwrap().iter().filter(|seen| seen.path == path).cloned().collect()
     }
 
-    /// Bytes of content sent for paths that end so.
+    /// Returns the number of body bytes sent for paths that end with `suffix`.
     pub fn sent(&self, suffix: &str) -> usize {
         self.0.seen.lock().unwrap().iter().filter(|seen| seen.path.ends_with(suffix)).map(|seen| seen.sent).sum()
     }
@@ -252,7 +253,7 @@ impl Origin {
         }
     }
 
-    /// Answers one request; says whether the connection can be used again.
+    /// Responds to one request and returns whether the connection can be reused.
     fn answer(&self, stream: &mut impl Write, seen: &Seen, page: Option<Page>, count: impl Fn(usize)) -> bool {
         let Some(page) = page else { return short(stream, 404, "not here\n") };
         match &page.trouble {
@@ -279,7 +280,7 @@ impl Origin {
         page.fields.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
         let matches = |name: &str, ours: &Option<String>| {
             let named = seen.fields.get(name).zip(ours.as_ref());
-            // A date has a comma of its own.
+            // Compare the whole value first, because a date contains a comma.
             named.is_some_and(|(named, ours)| named == ours || named.split(", ").any(|tag| tag == ours))
         };
         let condition = seen.fields.contains_key("if-none-match");
@@ -375,7 +376,7 @@ impl Origin {
     }
 }
 
-/// An empty one is the last.
+/// Writes one chunk. An empty chunk ends the body.
 fn write_chunk(stream: &mut impl Write, piece: &[u8]) -> std::io::Result<()> {
     stream.write_all(format!("{:x}\r\n", piece.len()).as_bytes())?;
     stream.write_all(piece)?;

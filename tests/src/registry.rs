@@ -1,5 +1,5 @@
-//! A registry of container images, as Docker Hub is one: it wants a token, which its token server gives anybody, and sends whoever wants a blob to
-//! another host, by a URL that is good for one request. It counts, and misbehaves as told.
+//! A container registry that behaves like Docker Hub. It requires a token, which it issues anonymously, and redirects
+//! blob requests to single-use URLs on another host. It records requests and injects faults on request.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io::{BufReader, Read, Write};
@@ -14,29 +14,29 @@ use crate::tls::Authority;
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const YEARS: (i32, i32) = (2000, 2100);
 
-/// How it goes wrong.
+/// A fault to inject into a response.
 #[derive(Debug, Clone)]
 pub enum Trouble {
-    /// This status, with this line in the head.
+    /// Responds with this status and header line.
     Status(u16, &'static str),
-    /// The connection is cut after so many bytes of the content.
+    /// Closes the connection at this content offset.
     CutAt(usize),
-    /// These bytes come instead, with a head that fits them.
+    /// Sends these bytes instead of the content, with a matching `Content-Length`.
     Instead(Vec<u8>),
 }
 
-/// The server; it ends with the process.
+/// A handle to the registry, which runs until the test process exits.
 #[derive(Clone)]
 pub struct Registry(Arc<Shared>);
 
 struct Shared {
     name: String,
-    /// The host and port of the blobs.
+    /// The host and port of the blob server.
     store: String,
     contents: Mutex<HashMap<String, Arc<Vec<u8>>>>,
     tags: Mutex<HashMap<String, String>>,
     private: Mutex<HashSet<String>>,
-    /// URLs of blobs that have not been used yet.
+    /// Single-use blob URLs that have been issued but not yet used.
     signed: Mutex<HashSet<String>>,
     trouble: Mutex<Vec<(String, Trouble, usize)>>,
     seen: Mutex<Vec<Seen>>,
@@ -52,7 +52,8 @@ impl Registry {
         Self::start_on(registry, store, [&name, &blobs], authority, "127.0.0.1")
     }
 
-    /// One with these names, both at `host`.
+    /// Starts the registry and its blob server on existing listeners, under the given names and with certificates for
+    /// `host`.
     pub fn start_on(
         registry: TcpListener,
         store: TcpListener,
@@ -84,17 +85,17 @@ impl Registry {
         shared
     }
 
-    /// As clients and the node's URLs call it.
+    /// Returns the registry's name as it appears in image references and URLs.
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// All that a node has to be allowed to reach.
+    /// Returns the addresses that a node must be allowed to connect to.
     pub fn addresses(&self) -> [&str; 2] {
         [&self.0.name, &self.0.store]
     }
 
-    /// An image with one layer; returns the digests of the manifest and of the layer.
+    /// Publishes an image with one layer, and returns the digests of the manifest and the layer.
     pub fn push(&self, tag: &str, layer: Vec<u8>) -> [String; 2] {
         let part = |kind: &str, bytes: Vec<u8>| {
             let size = bytes.len();
@@ -122,17 +123,17 @@ impl Registry {
         digest
     }
 
-    /// From now on only who has an account gets a repository.
+    /// Makes a repository private, so that anonymous requests get 401.
     pub fn close(&self, repository: &str) {
         self.0.private.lock().unwrap().insert(repository.into());
     }
 
-    /// Connections are closed without an answer while it is down.
+    /// Sets whether the registry closes connections without responding.
     pub fn set_down(&self, down: bool) {
         self.0.down.store(down, Ordering::SeqCst);
     }
 
-    /// The next so many answers to requests for paths with this in them go wrong, but for those to HEAD.
+    /// Injects a fault into the next `times` GET requests whose path contains `part`.
     pub fn trouble(&self, part: &str, trouble: Trouble, times: usize) {
         self.0.trouble.lock().unwrap().push((part.into(), trouble, times));
     }
@@ -141,13 +142,13 @@ impl Registry {
         self.0.trouble.lock().unwrap().clear();
     }
 
-    /// Requests whose method and path have these in them.
+    /// Returns the requests with this method whose path contains `part`.
     pub fn seen(&self, method: &str, part: &str) -> Vec<Seen> {
         let seen = self.0.seen.lock().unwrap();
         seen.iter().filter(|seen| seen.method == method && seen.path.contains(part)).cloned().collect()
     }
 
-    /// Bytes of content that have left it for a blob or manifest.
+    /// Returns the number of content bytes sent for a blob or manifest.
     pub fn sent(&self, digest: &str) -> usize {
         self.seen("GET", digest).iter().map(|seen| seen.sent).sum()
     }
@@ -168,7 +169,8 @@ impl Registry {
         }
     }
 
-    /// Answers one request; `Err` if the connection cannot be used again. Both say how many bytes of content were sent.
+    /// Responds to one request and returns the number of content bytes sent. `Err` means that the connection cannot be
+    /// reused.
     fn answer(&self, stream: &mut impl Write, seen: &Seen) -> Result<usize, usize> {
         let trouble = self.next_trouble(seen);
         if let Some(Trouble::Status(status, line)) = trouble {

@@ -1,4 +1,4 @@
-//! A real Squid, with everything in a folder of its own: what the machine's own Squid does, if it has one, is not touched.
+//! Runs a real Squid in a temporary directory, without affecting any Squid that is installed on the machine.
 
 use std::fs::Permissions;
 use std::net::TcpStream;
@@ -12,10 +12,10 @@ use tempfile::TempDir;
 use crate::http::{Answer, Connection, request_over};
 use crate::node::{free_port, program};
 
-/// Debian's place for it, which is not in everybody's path.
+/// Debian installs Squid here, which is not in every user's `PATH`.
 const PROGRAM: &str = "/usr/sbin/squid";
 
-/// A Squid; killed and forgotten when dropped.
+/// A Squid process. Dropping it kills the process and removes its directory.
 pub struct Squid {
     dir: TempDir,
     address: String,
@@ -23,7 +23,7 @@ pub struct Squid {
 }
 
 impl Squid {
-    /// Permits everything to whoever knows the password, which must not need escaping.
+    /// Starts a Squid that allows all requests with these credentials, which must not need escaping.
     pub fn start(user: &str, password: &str) -> Self {
         let mut squid = Self::new();
         let helper = squid.dir().join("passwords");
@@ -41,7 +41,7 @@ impl Squid {
         squid
     }
 
-    /// Permits everything to this machine; with these lines in its configuration.
+    /// Starts a Squid that allows all requests from localhost and has `lines` in its configuration.
     pub fn with(lines: &str) -> Self {
         let mut squid = Self::new();
         squid.configure(&format!("{lines}\nhttp_access allow localhost\n"));
@@ -49,15 +49,15 @@ impl Squid {
         squid
     }
 
-    /// One that has no configuration yet, and does not run.
+    /// Creates an instance that is neither configured nor running.
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // Started by root it becomes another user.
+        // Squid switches to another user when root starts it, so the directory must be world-writable.
         std::fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).unwrap();
         Self { dir, address: free_port().to_string(), process: None }
     }
 
-    /// Writes its configuration: what all of them have, then these lines.
+    /// Writes a configuration that consists of the common settings followed by `lines`.
     pub fn configure(&self, lines: &str) {
         let (path, address) = (self.dir.path().display(), &self.address);
         let config = format!(
@@ -73,16 +73,16 @@ impl Squid {
         self.dir.path().join("squid.conf")
     }
 
-    /// The program with this configuration.
+    /// Returns a command that runs Squid with this configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(PROGRAM);
-        // A name of its own, too, for what several of them would share.
+        // A unique service name keeps concurrent instances from sharing resources.
         command.args(["-n", &format!("t{}", self.address.rsplit(':').next().unwrap())]);
         command.arg("-f").arg(self.config()).args(arguments).stdout(Stdio::null()).stderr(Stdio::null());
         command
     }
 
-    /// Starts the process (again) and waits until it serves.
+    /// Starts or restarts Squid, and waits until it accepts connections.
     pub fn run(&mut self) {
         self.process = Some(self.command(&["-N"]).spawn().expect("squid is installed"));
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -93,7 +93,7 @@ impl Squid {
         }
     }
 
-    /// It accepts none for a moment when it reads its configuration anew.
+    /// Connects with retries, because Squid briefly refuses connections while it reloads its configuration.
     fn connect(&self) -> Connection {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
@@ -113,19 +113,19 @@ impl Squid {
         self.dir.path()
     }
 
-    /// GET of a URL through this proxy.
+    /// Sends a GET request for `url` through this Squid.
     pub fn get(&self, url: &str) -> Answer {
         let host = url.split('/').nth(2).unwrap();
         request_over(self.connect(), "GET", url, host, &[])
     }
 
-    /// Waits for this to stand in its access log: requests are written there when they have ended.
+    /// Waits until the access log contains `text`. Squid logs a request only after it has ended.
     pub fn wait_for_log(&self, text: &str) {
         self.wait_for(text, || self.file("access.log").contains(text));
     }
 
-    /// Waits for the line of the last request for a URL, of which there have been so many; returns its words. A rewritten URL is
-    /// logged as it was rewritten, with what was asked for at its end.
+    /// Waits until `url` has been logged `times` times, and returns the fields of the last entry. URLs are matched by
+    /// suffix, because Squid logs a rewritten URL, which ends with the original one.
     pub fn logged(&self, url: &str, times: usize) -> Vec<String> {
         let path = url.trim_start_matches("http://");
         let lines = || -> Vec<String> {
@@ -146,7 +146,7 @@ impl Squid {
         }
     }
 
-    /// Processor time in seconds, of it alone and not of its helpers.
+    /// Returns Squid's CPU time in seconds, excluding its helper processes.
     pub fn cpu_seconds(&self) -> f64 {
         let pid = self.process.as_ref().unwrap().id();
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
@@ -155,7 +155,7 @@ impl Squid {
         ticks / rustix::param::clock_ticks_per_second() as f64
     }
 
-    /// The program under test, where the user that Squid becomes can run it.
+    /// Returns the path of a copy of the `imirror` binary that Squid's user can execute.
     pub fn imirror(&self) -> String {
         let copy = self.dir.path().join("imirror");
         if !copy.exists() {
@@ -168,7 +168,7 @@ impl Squid {
         if let Some(mut process) = self.process.take() {
             let _ = process.kill();
             process.wait().unwrap();
-            // It would be taken for its own by the next one.
+            // The next Squid would mistake a stale PID file for a running instance.
             let _ = std::fs::remove_file(self.dir.path().join("pid"));
         }
     }

@@ -1,4 +1,4 @@
-//! A terminal in which a program runs: what it shows, and how it leaves it.
+//! Runs a program in a pseudo-terminal, to check what it displays and whether it restores the terminal on exit.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,11 +11,11 @@ use rustix::fs::{Mode, OFlags};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
 
-/// A pseudo-terminal with a program that leads its session.
+/// A pseudo-terminal with a program running as its session leader.
 pub struct Terminal {
-    /// The end at which a person sits.
+    /// The master side, where the test acts as the user.
     ours: File,
-    /// The end of the program; open as long as this, so that its modes can be looked at.
+    /// The program's side. It is kept open so that its modes can be checked after the program exits.
     theirs: File,
     modes_before: Modes,
     program: Child,
@@ -24,11 +24,11 @@ pub struct Terminal {
 
 struct Shown {
     parser: vt100::Parser,
-    /// All that has come.
+    /// All output received so far.
     bytes: Vec<u8>,
 }
 
-/// How the terminal handles input and output.
+/// The terminal's input, output and local modes.
 type Modes = (rustix::termios::InputModes, rustix::termios::OutputModes, rustix::termios::LocalModes);
 
 fn modes(of: &File) -> Modes {
@@ -48,7 +48,7 @@ impl Terminal {
         let end = || theirs.try_clone().unwrap();
         tcsetwinsize(&ours, size(columns, rows)).unwrap();
         let modes_before = modes(&theirs);
-        // The terminal is to be the program's own: signals of its keys and of its size go there.
+        // Make this the program's controlling terminal, so that it receives keyboard and resize signals.
         let mut session = Command::new("setsid");
         session.arg("--ctty").arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
@@ -80,12 +80,12 @@ impl Terminal {
         self.shown.lock().unwrap().parser.screen().contents()
     }
 
-    /// All that the program has sent, with its control sequences.
+    /// Returns all output of the program, including control sequences.
     pub fn sent(&self) -> String {
         String::from_utf8_lossy(&self.shown.lock().unwrap().bytes).into_owned()
     }
 
-    /// Waits until this is to be seen.
+    /// Waits until `words` appear on the screen.
     pub fn wait_for(&self, words: &str) {
         self.wait(&format!("{words:?}"), || self.text().contains(words));
     }
@@ -98,12 +98,12 @@ impl Terminal {
         }
     }
 
-    /// Presses keys.
+    /// Sends `keys` to the program as keyboard input.
     pub fn press(&mut self, keys: &str) {
         self.ours.write_all(keys.as_bytes()).unwrap();
     }
 
-    /// Makes it larger or smaller; the program is told.
+    /// Resizes the terminal, which sends SIGWINCH to the program.
     pub fn resize(&mut self, columns: u16, rows: u16) {
         self.shown.lock().unwrap().parser.screen_mut().set_size(lines(rows), lines(columns));
         tcsetwinsize(&self.ours, size(columns, rows)).unwrap();
@@ -114,13 +114,13 @@ impl Terminal {
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
     }
 
-    /// Waits until the program has been put into the background. To continue it earlier has no effect.
+    /// Waits until the program is suspended. A SIGCONT that is sent earlier has no effect.
     pub fn wait_until_stopped(&self) {
         let stat = format!("/proc/{}/stat", self.program.id());
         self.wait("a stopped program", || std::fs::read_to_string(&stat).unwrap().contains(") T "));
     }
 
-    /// Waits for the end of the program; its exit code. The terminal has to be as it was before.
+    /// Waits for the program to exit, asserts that it restored the terminal, and returns its exit code.
     pub fn ended(&mut self) -> Option<i32> {
         let deadline = Instant::now() + Duration::from_secs(30);
         let status = loop {
@@ -140,7 +140,7 @@ impl Terminal {
         status.code()
     }
 
-    /// Are keys given to the program as they are pressed?
+    /// Returns whether the program has changed the terminal modes, as it does for raw mode.
     pub fn is_raw(&self) -> bool {
         modes(&self.theirs) != self.modes_before
     }

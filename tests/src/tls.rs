@@ -1,4 +1,4 @@
-//! Certificate authorities and the servers they vouch for.
+//! Creates certificate authorities and server certificates for tests.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use rustls::pki_types::PrivateKeyDer;
 
 use crate::sha256;
 
-/// An authority of a test's own.
+/// A certificate authority that exists only for one test.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -19,7 +19,7 @@ impl Default for Authority {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // No two of them have one name.
+        // Derive the name from the key, so that every authority has a unique one.
         params.distinguished_name.push(DnType::CommonName, sha256(key.public_key_raw()));
         let pem = params.self_signed(&key).unwrap().pem();
         Self { issuer: Issuer::new(params, key), pem }
@@ -27,16 +27,16 @@ impl Default for Authority {
 }
 
 impl Authority {
-    /// Its certificate, as it stands in a bundle.
+    /// Returns the authority's certificate in PEM format.
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// A server with a certificate for this name or address, valid from the first of these years to the second.
+    /// Returns a TLS server configuration whose certificate is for `name` and is valid between the two `years`.
     pub fn server(&self, name: &str, years: (i32, i32)) -> Arc<ServerConfig> {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
-        // apk looks for an address only there.
+        // apk matches an IP address only against the common name.
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_before = rcgen::date_time_ymd(years.0, 1, 1);
         params.not_after = rcgen::date_time_ymd(years.1, 1, 1);
