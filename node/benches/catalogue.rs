@@ -1,8 +1,9 @@
-//! How long a list of Fedora's size takes to read into a catalogue, and how much memory.
+//! Measures the time and memory needed to parse a Fedora-sized package index into a catalogue.
 //!
 //!     cargo bench -p imirror --bench catalogue
 //!
-//! The list is made here: 60,000 packages with descriptions, what they provide and need, and files, in the lengths that Fedora's have.
+//! The index is generated. It has 60,000 packages whose descriptions, dependencies and file lists are about as long as
+//! Fedora's.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -54,13 +55,13 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// Processor time of this process, in seconds.
+/// Returns the CPU time of this process, in seconds.
 fn cpu() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
-/// Forgets the most memory there was; returns what there is now, in KiB.
+/// Resets the peak memory counter and returns the current memory use, in KiB.
 fn start_of_peak() -> io::Result<u64> {
     std::fs::write("/proc/self/clear_refs", "5")?;
     peak()
@@ -72,7 +73,7 @@ fn peak() -> io::Result<u64> {
     line.and_then(|line| line.split_ascii_whitespace().next()?.parse().ok()).ok_or_else(|| io::Error::other("no VmHWM"))
 }
 
-/// Returns its length.
+/// Writes the generated `primary.xml` and returns its length in bytes.
 fn write_primary(out: &mut impl Write) -> io::Result<u64> {
     let mut length = 0;
     let mut text = String::new();
@@ -98,7 +99,7 @@ fn package(out: &mut String, i: usize) {
         .map(|n| entry(format!("lib{i}.so.{n}(VERS_{n}.0)(64bit)"), ""))
         .chain([entry(format!("package-{i}"), &own), entry(format!("package-{i}(x86-64)"), &own)])
         .collect();
-    // Most need a few that are needed by all, and some others.
+    // Each package depends on a few common packages and on several others.
     let needs: String = (1..12)
         .map(|n| {
             let other = if n < 6 { n * 3 } else { (i * 31 + n * 7_919) % PACKAGES };

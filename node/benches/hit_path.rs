@@ -1,4 +1,4 @@
-//! The cost of one hit, stage by stage, without a connection: `cargo bench -p imirror --bench hit_path`.
+//! Measures each stage of a cache hit, without a connection: `cargo bench -p imirror --bench hit_path`.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeMap;
@@ -29,10 +29,10 @@ fn main() {
     divan::main();
 }
 
-/// Sizes of objects: kept in memory, of one group, and mapped.
+/// The object sizes: one that is held in memory, one that fits in a single hash group, and one that is memory-mapped.
 const SIZES: [u64; 3] = [4 * 1024, 20 * 1024, 1024 * 1024];
 
-/// A node without a server, with an object of each size.
+/// A node without an HTTP server, with one cached object of each size.
 struct Node {
     runtime: Runtime,
     proxy: Proxy,
@@ -60,7 +60,7 @@ static NODE: LazyLock<Node> = LazyLock::new(|| {
     let node = Node { runtime, proxy, clock, folder };
     for size in SIZES {
         node.put(size);
-        // Twice: the second is remembered from the first.
+        // A request on the normal path creates the fast path entry.
         node.answer(size);
         assert!(node.at_once(size).is_some());
     }
@@ -89,7 +89,7 @@ impl Node {
         });
     }
 
-    /// The long way.
+    /// Serves a request on the normal path.
     fn answer(&self, size: u64) -> Reply {
         let url = url(size);
         let (method, uri, fields) = request(size);
@@ -98,7 +98,7 @@ impl Node {
         self.runtime.block_on(self.proxy.answer(asked, None))
     }
 
-    /// The short cut.
+    /// Serves a request on the fast path.
     fn at_once(&self, size: u64) -> Option<Reply> {
         let (method, uri, fields) = request(size);
         let line = LineRef::of(&method, &uri, &fields)?;
@@ -140,7 +140,7 @@ fn plain_hit_at_once(bencher: Bencher<'_, '_>, size: u64) {
     });
 }
 
-/// All of the fast path but for the connection.
+/// Measures the whole fast path, excluding the connection.
 #[divan::bench(args = SIZES)]
 fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
@@ -201,7 +201,8 @@ fn look_up_hot(bencher: Bencher<'_, '_>) {
     bencher.bench(|| store.lookup_hot(black_box(&key)).unwrap());
 }
 
-/// In the index's page cache, not among what is hot: with the way to the thread that may block, and back.
+/// Measures the lookup of an object that is not in the hot set but is in the index's page cache, including the round
+/// trip to a blocking thread.
 #[divan::bench]
 fn look_up_in_the_index(bencher: Bencher<'_, '_>) {
     let node = &*NODE;

@@ -1,10 +1,10 @@
-//! The cost of a transfer between two nodes, against a bare stream of the same connection.
+//! Compares the cost of a transfer between two nodes with that of a raw stream on the same connection.
 //!
-//! `cargo bench -p imirror --bench peer_path -- [MIB] [ROUNDS]` runs a second process that has an object of MIB (1024) and gives it
-//! away over loopback. Processor time is that of each process as a whole. Then a small object is asked for again and again: how long
-//! until it is there, against a bare question and its answer, and against the same object in this node's own store.
+//! `cargo bench -p imirror --bench peer_path -- [MIB] [ROUNDS]` starts a second process that serves an object of MIB
+//! mebibytes (default 1024) over loopback. CPU time is measured per process. The benchmark then compares the latency of
+//! fetching a small object with that of a raw round trip and of a local cache hit.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
-#![allow(clippy::disallowed_methods)] // This is about the real clock.
+#![allow(clippy::disallowed_methods)] // Benchmarks measure the real clock.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -43,18 +43,18 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 type Stream = Join<RecvStream, SendStream>;
 
-/// First byte of a stream: what is to come back on it.
+/// The first byte of a stream selects what the server sends back.
 const BARE: u8 = 0;
 const TRANSFER: u8 = 1;
 const PROCESSOR_TIME: u8 = 2;
 
-/// Bytes of the small object.
+/// The size of the small object, in bytes.
 const SMALL: u64 = 4096;
 
-/// Times that the small object is asked for.
+/// How many times the small object is requested.
 const QUESTIONS: usize = 2000;
 
-/// Bytes that a bare stream is given and asked for at once.
+/// The size of each read and write on a raw stream, in bytes.
 const PIECE: usize = 256 * 1024;
 
 const SERVE: &str = "serve";
@@ -74,7 +74,7 @@ fn main() {
     let mut address = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut address).unwrap();
     runtime().block_on(measure(folder.path(), address.trim().parse().unwrap(), size, rounds));
-    // The end of its input is its end.
+    // The child exits when its standard input closes.
     drop(child.stdin.take());
     child.wait().unwrap();
 }
@@ -160,7 +160,7 @@ async fn processor_time_of(connection: &Connection) -> Duration {
     Duration::from_nanos(stream(connection, PROCESSOR_TIME).await.read_u64().await.unwrap())
 }
 
-/// The node that gives.
+/// Runs the serving node.
 fn serve(folder: &Path, size: u64) {
     let service = service(folder, size);
     runtime().block_on(async {
@@ -211,7 +211,7 @@ fn service(folder: &Path, size: u64) -> PeerService {
     PeerService::new(Fetcher::new(handles), telemetry, clock, Limits::default())
 }
 
-/// With one object.
+/// Creates a store with the objects to serve.
 fn store(folder: &Path, size: u64) -> (Store, Clock) {
     let clock = Clock::system();
     let (dir, room) = (folder.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
@@ -236,7 +236,7 @@ fn put(store: &Store, size: u64) {
     growing.publish().unwrap();
 }
 
-/// Of the object with so many bytes.
+/// Returns the URL of the object that has this size.
 fn url(size: u64) -> Url {
     Url::parse(&format!("http://example.org/{size}.iso")).unwrap()
 }
@@ -246,7 +246,7 @@ fn open(folder: &Path) -> Endpoint {
     endpoint::open(&identity, SocketAddr::from(([127, 0, 0, 1], 0)), &Arc::default()).unwrap()
 }
 
-/// As the node's own.
+/// Builds a multi-threaded runtime like the node's.
 fn runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap()
 }

@@ -1,4 +1,4 @@
-//! Fills a store through its own door: each object is written, hashed, synced and indexed like a download.
+//! Fills a store through its normal API, so each object is written, hashed, synced and indexed like a download.
 
 use std::path::Path;
 use std::time::Instant;
@@ -28,7 +28,8 @@ pub(super) fn fill(folder: &Path, objects: u64) {
         let workers: Vec<_> = (0..WORKERS)
             .map(|worker| {
                 let store = store.clone();
-                // The objects that an unfinished run has left out are among the last ones.
+                // Restart a little before the end, because an interrupted run may have skipped some of its last
+                // objects.
                 let numbers = (there.saturating_sub(100_000)..objects).skip(worker as usize).step_by(WORKERS as usize);
                 tasks::on_own_thread("fill", async move {
                     for number in numbers.filter(|_| there < objects) {
@@ -70,7 +71,7 @@ async fn put(store: &Store, number: u64) {
     growing.publish().unwrap();
 }
 
-/// A mirror's description of a package.
+/// Returns the plan for a package, with headers like those of a real mirror.
 pub(super) fn plan(number: u64) -> Plan {
     let url = Url::parse(&url(number)).unwrap();
     let mut fields = HeaderMap::new();
@@ -95,7 +96,7 @@ pub(super) fn plan(number: u64) -> Plan {
     }
 }
 
-/// From 100 to 2000 bytes, different for each number.
+/// Returns between 100 and 2000 bytes of content that is unique to `number`.
 pub(super) fn content(number: u64) -> Bytes {
     let len = 100 + (number.wrapping_mul(7919) % 1900) as usize;
     format!("{number:>20}").repeat(len.div_ceil(20)).into_bytes()[..len].to_vec().into()

@@ -1,4 +1,4 @@
-//! Figures that cannot be seen from outside: look-ups without the table of hot objects, and eviction.
+//! Measures operations that cannot be observed from outside the process: lookups that miss the hot set, and eviction.
 
 use std::path::Path;
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::fill::{content, open, plan, runtime};
 use super::{percentile, shuffled};
 
-/// Look-ups measured.
+/// The number of lookups to measure.
 const LOOKUPS: usize = 20_000;
 
 pub(super) fn measure(folder: &Path, objects: u64) {
@@ -32,7 +32,7 @@ pub(super) fn measure(folder: &Path, objects: u64) {
     store.close();
     drop(store);
 
-    // As full as it may be: what comes pushes others out.
+    // Open the store with no spare capacity, so that every new object causes eviction.
     let store = open(folder, bytes);
     for (what, incoming) in [("one object of 2000 bytes", 2000), ("1 MiB", 1 << 20), ("10 MiB", 10 << 20)] {
         let mut plan = plan(objects);

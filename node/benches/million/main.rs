@@ -1,10 +1,9 @@
-//! A node that holds a million objects: how soon it serves, what memory it takes, and what its rarer work costs.
+//! Measures the startup time, memory use and maintenance costs of a node with a million cached objects.
 //!
-//! `cargo bench -p imirror --bench million -- FOLDER [OBJECTS]` fills FOLDER, which stays for the next time (a million
-//! objects are two million small files, 8 GiB), and measures the program in it. What takes minutes comes last: the index
-//! is lost and has to be made anew.
+//! `cargo bench -p imirror --bench million -- FOLDER [OBJECTS]` fills the directory FOLDER and keeps it for later runs.
+//! A million objects take two million small files and 8 GiB. The last step, rebuilding a lost index, takes minutes.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
-#![allow(clippy::disallowed_methods)] // This is about the real clock.
+#![allow(clippy::disallowed_methods)] // Benchmarks measure the real clock.
 
 mod fill;
 mod inside;
@@ -30,17 +29,17 @@ fn main() {
     program::measure_lost_index(&folder, objects);
 }
 
-/// The URL of the object with this number.
+/// Returns the URL of the object with this number.
 fn url(number: u64) -> String {
     format!("http://example.org/debian/pool/main/p/package-{number}/package-{number}_1.0-1_amd64.deb")
 }
 
-/// Numbers below `end` in no order, the same each time.
+/// Returns a repeatable pseudo-random sequence of numbers below `end`.
 fn shuffled(end: u64) -> impl Iterator<Item = u64> {
     (1u64..).map(move |i| (i.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20) % end)
 }
 
-/// The value below which so many hundredths lie.
+/// Sorts `values` and returns the given percentile.
 fn percentile<T: Ord + Copy>(values: &mut [T], hundredths: usize) -> T {
     values.sort_unstable();
     values[(values.len() * hundredths / 100).min(values.len() - 1)]

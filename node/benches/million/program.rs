@@ -1,4 +1,5 @@
-//! The program itself: how soon it serves and what it holds in memory, empty, full, after a kill, without its index.
+//! Measures the binary's startup time and memory use with an empty cache, with a full one, after a crash, and without
+//! an index.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::{fill, percentile, shuffled, url};
 
-/// Requests for objects chosen at random.
+/// The number of requests for randomly chosen objects.
 const HITS: usize = 5000;
 
 pub(super) fn measure(folder: &Path, objects: u64) {
@@ -56,7 +57,7 @@ pub(super) fn measure_lost_index(folder: &Path, objects: u64) {
     node.stop();
 }
 
-/// Kibibytes that the kernel names so.
+/// Returns the value of `name` in `/proc/PID/status`, in KiB.
 pub(super) fn memory(process: u32, name: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap();
@@ -94,7 +95,7 @@ impl Node {
         Self { process, address, begun, config, log }
     }
 
-    /// From the start of the process to the last byte of an answer from the store.
+    /// Measures the time from process start to the last byte of the first cache hit.
     fn first_hit(&self) {
         let answer = self.wait_for("200 OK", &url(1));
         assert!(answer.ends_with(&fill::content(1)), "the object that was stored");
@@ -152,14 +153,14 @@ impl Node {
     }
 
     fn tell_memory(&self, when: &str) {
-        // Memory that only a start needs has been given back by then.
+        // Wait until the memory that is needed only during startup has been released.
         std::thread::sleep(Duration::from_secs(3));
         let mib = |name| memory(self.process.id(), name) >> 10;
         let [all, own, peak] = ["VmRSS", "RssAnon", "VmHWM"].map(mib);
         println!("memory {when}: {all} MiB resident, of that {own} MiB anonymous; at most {peak} MiB so far");
     }
 
-    /// Asks until there is an answer of this kind.
+    /// Repeats a request until the node responds with `status`.
     fn wait_for(&self, status: &str, target: &str) -> Vec<u8> {
         loop {
             if let Some(answer) = self.get(target).filter(|answer| answer.starts_with(b"HTTP/1.1")) {
