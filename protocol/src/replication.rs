@@ -1,4 +1,5 @@
-//! Copies of what is popular: reported to each key's home, decided there once for the site, placed where there is room and little load.
+//! Replicates popular objects. Nodes report demand to each key's coordinator, which decides for the whole site and
+//! places copies on nodes with free disk space and low load.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -11,41 +12,43 @@ use crate::popularity::{HALF_LIFE, Popularity, REQUEST};
 use crate::time::Instant;
 use crate::wire::Few;
 
-/// Keys whose demand a home remembers, and that a node reports.
+/// Maximum number of keys whose demand a node tracks or reports.
 const KEYS_MAX: usize = 8192;
 /// Reports are sent this often.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
-/// Twenty requests spread over a minute have decayed to some fourteen when the last comes.
+/// The demand that triggers a second copy. Twenty requests spread over a minute decay to about fourteen, which exceeds
+/// it.
 const SECOND_COPY: u32 = 12 * REQUEST;
-/// Each further copy takes so many times the demand.
+/// Each further copy requires this many times the demand of the previous one.
 const STEP: u32 = 10;
-/// A copy that has not been made by then is given to somebody else.
+/// A copy that has not been made within this time can be assigned again.
 const COPY_PATIENCE: Duration = Duration::from_secs(30);
-/// After a copy was made, its holder's inventory says so within this.
+/// Time for a new copy to appear in its holder's inventory.
 const SETTLE: Duration = Duration::from_secs(5);
 /// After a node refuses a copy, the coordinator waits this long before it requests the same copy from that node again.
 /// The pause doubles with each further refusal.
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 /// Upper limit of the pause. A refusal is also remembered for this long after its pause has ended.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// Copies that one home has made at once.
+/// Maximum number of outstanding copy requests per coordinator.
 const OPEN_MAX: usize = 8;
-/// Keys looked at in one call.
+/// Maximum number of keys that one call of `decide` examines.
 const SCAN_MAX: usize = 512;
 
-/// Demand seen here, demand reported to this node as a home, and copies on their way.
+/// Tracks local demand, the demand reported to this node as coordinator, and outstanding copy requests.
 #[derive(Clone, Debug)]
 pub(crate) struct Replication {
     copies_max: usize,
-    /// All that was asked for here.
+    /// The demand from this node's clients.
     local: Popularity<Key>,
-    /// Asked for here since the last report, by key.
+    /// The local demand since the last report, by key.
     unreported: BTreeMap<Key, u32>,
-    /// Which home has been told of a key before; another is told everything.
+    /// The coordinator that last received a report for each key. A different coordinator gets the total demand instead
+    /// of the increment.
     told: BTreeMap<Key, NodeId>,
     report_at: Instant,
     demand: Popularity<Key>,
-    /// Copies asked for, with who takes them and until when that is believed.
+    /// Outstanding copy requests, with the receiving node and the expiry time.
     open: BTreeMap<Key, (NodeId, Instant)>,
     /// Recent refusals. The map is bounded because at most `OPEN_MAX` copies are requested per second.
     refusals: BTreeMap<(Key, NodeId), Refusal>,
@@ -65,7 +68,7 @@ pub(crate) struct Place {
     pub(crate) load: u8,
     pub(crate) room: u8,
     pub(crate) holds: bool,
-    /// Neither draining nor doubtful.
+    /// Whether the node can accept a copy. A draining or unhealthy node cannot.
     pub(crate) takes: bool,
 }
 
@@ -83,14 +86,14 @@ impl Replication {
         }
     }
 
-    /// Clients of this node asked for `key`.
+    /// Records that this node's clients requested `key` this many times.
     pub(crate) fn requested(&mut self, now: Instant, key: Key, times: u32) {
         let news = times.saturating_mul(REQUEST);
         self.local.add(now, key, news);
         self.note(now, key, news);
     }
 
-    /// There is something to report of `key`.
+    /// Adds `news` to the unreported demand for `key`, and schedules a report.
     fn note(&mut self, now: Instant, key: Key, news: u32) {
         if self.unreported.is_empty() {
             self.report_at = now + REPORT_EVERY;
@@ -108,7 +111,7 @@ impl Replication {
     /// Adds the demand that a peer reports.
     pub(crate) fn reported(&mut self, now: Instant, demands: &[Demand]) {
         for demand in demands {
-            // More than a hundred thousand requests in two seconds nobody has.
+            // Cap the amount, because no node plausibly serves over 100,000 requests for one key between two reports.
             self.demand.add(now, demand.key, demand.amount.min(100_000 * REQUEST));
         }
     }
@@ -117,7 +120,7 @@ impl Replication {
         (!self.unreported.is_empty()).then_some(self.report_at)
     }
 
-    /// Reports to the homes, when it is time.
+    /// Sends the unreported demand to the coordinators if a report is due.
     pub(crate) fn report(&mut self, now: Instant, own: NodeId, home: impl Fn(Key) -> Option<NodeId>, out: &mut Outbox) {
         if self.unreported.is_empty() || now < self.report_at {
             return;
@@ -144,8 +147,8 @@ impl Replication {
         }
     }
 
-    /// As the home of what is popular: sees to it that there are as many copies as wanted. Called once a second.
-    /// Returns whom to ask for which copy from whom.
+    /// Decides which popular keys that this node coordinates need another copy. Call this once a second. Returns the
+    /// receiving node, key and source node of each copy.
     pub(crate) fn decide(
         &mut self,
         now: Instant,
@@ -189,7 +192,8 @@ impl Replication {
         }
     }
 
-    /// A member is gone: the copies it was taking will not come, and what it was told as a home the next home has to hear.
+    /// Handles the departure of `node`: drops its outstanding copies, and queues the demand that it coordinated for the
+    /// next coordinator.
     pub(crate) fn gone(&mut self, now: Instant, node: NodeId) {
         self.open.retain(|_, (to, _)| *to != node);
         self.refusals.retain(|(_, refuser), _| *refuser != node);
@@ -213,14 +217,15 @@ impl Replication {
     }
 }
 
-/// Chooses who takes a copy from whom, when there are fewer than `wanted`: the emptiest and least loaded from the least loaded.
+/// Returns the receiver and the source for a new copy if there are fewer than `wanted`. The receiver has the most free
+/// space, and the source has the lowest load.
 pub(crate) fn choose(places: &[Place], wanted: usize) -> Option<(NodeId, NodeId)> {
     let holders = places.iter().filter(|place| place.holds);
     if holders.clone().count() >= wanted {
         return None;
     }
     let from = holders.min_by_key(|place| (place.load, place.node))?;
-    // Room in coarse steps: among those with about as much, the idle ones.
+    // Compare free space in coarse steps, so that load decides between nodes with a similar amount.
     let takers = places.iter().filter(|place| !place.holds && place.takes && place.room > 8);
     let to = takers.min_by_key(|place| (255 - place.room / 32 * 32, place.load, place.node))?;
     Some((to.node, from.node))
@@ -272,7 +277,7 @@ mod tests {
             let places = [place(1, 0, 100, true), place(2, 0, 100, false), place(3, 0, 100, false)];
             let copies = replication.decide(at(62_000), node(1), |_| true, |_| places.to_vec());
             assert_eq!(copies.len(), expected, "{requests} requests");
-            // Not again while it is on its way, but from another node when it has failed.
+            // The copy is not requested again while it is outstanding. After a refusal, another node is chosen.
             assert!(replication.decide(at(63_000), node(1), |_| true, |_| places.to_vec()).is_empty());
             replication.copied(at(63_500), node(2), KEY, false);
             assert_eq!(replication.decide(at(64_000), node(1), |_| true, |_| places.to_vec()).len(), expected);
@@ -320,7 +325,7 @@ mod tests {
         assert_eq!(demands(&mut out), [(node(3), 9)], "it has decayed a little");
     }
 
-    /// The nodes that got a report, and the number of requests in it.
+    /// Returns the recipient and request count of each report that was sent.
     fn demands(out: &mut Outbox) -> Vec<(NodeId, u32)> {
         let told = |(to, message)| match message {
             Message::Demands(demands) => (to, demands[0].amount / REQUEST),

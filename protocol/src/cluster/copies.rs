@@ -1,4 +1,5 @@
-//! Copies: placed on other nodes because they are wanted or because this node leaves, and taken from others.
+//! Places copies on other nodes, because the objects are popular or this node is draining, and accepts copies from
+//! them.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -13,16 +14,16 @@ use crate::rendezvous::home;
 use crate::replication::{Place, choose};
 use crate::time::Instant;
 
-/// Copies that this node takes at once.
+/// Maximum number of copies that this node downloads at once.
 const COPYING_MAX: usize = 64;
-/// Offers that are open at once.
+/// Maximum number of outstanding handover offers.
 const OFFERS_MAX: usize = 64;
-/// An offer that has not been taken by then will not be.
+/// Timeout for a peer to complete an offered copy.
 const OFFER_PATIENCE: Duration = Duration::from_secs(30);
-/// Nodes tried for one offer.
+/// Maximum number of attempts to hand over one object.
 const TRIES: u8 = 3;
 
-/// An offer of this node's that somebody should take.
+/// An outstanding request for a peer to take over one of this node's objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Offer {
     to: NodeId,
@@ -31,7 +32,7 @@ pub(super) struct Offer {
 }
 
 impl Cluster {
-    /// As the home of what is popular.
+    /// Requests additional copies of the popular objects that this node coordinates.
     pub(super) fn place_copies(&mut self) {
         let mut replication = core::mem::replace(&mut self.replication, crate::replication::Replication::new(0));
         let own = self.own;
@@ -47,7 +48,7 @@ impl Cluster {
         }
     }
 
-    /// All nodes that could hold a copy, this one too.
+    /// Returns all nodes that could hold a copy of `key`, including this one.
     fn places(&self, key: Key) -> Vec<Place> {
         let own = Place {
             node: self.own,
@@ -62,7 +63,7 @@ impl Cluster {
                 node,
                 load: head.load,
                 room: head.room,
-                // One that leaves takes what it has with it.
+                // A draining node's copy does not count, because it is about to disappear.
                 holds: !head.draining && self.mirrors.holds(node, key.short()),
                 takes: !head.draining && !self.health.rank(self.now, node, head.load, key).0,
             })
@@ -70,7 +71,7 @@ impl Cluster {
         core::iter::once(own).chain(others).collect()
     }
 
-    /// A home, or one that leaves, wants this node to have a copy.
+    /// Handles a request from a coordinator or a draining node to copy `key` from `source`.
     pub(super) fn asked_to_copy(&mut self, asker: NodeId, key: Key, source: NodeId) {
         if self.inventory.holds(key.short()) {
             self.report_taken(key);
@@ -89,7 +90,7 @@ impl Cluster {
         room
     }
 
-    /// This node has taken a copy, or could not.
+    /// Reports whether this node succeeded in making a requested copy.
     pub(super) fn copied(&mut self, key: Key, done: bool) {
         let asker = self.copying.remove(&key);
         if done && asker.is_some() {
@@ -107,7 +108,7 @@ impl Cluster {
         self.claims.taken(&scene, key, &mut self.out);
     }
 
-    /// A peer has taken a copy, or could not.
+    /// Handles a peer's report of whether it made a requested copy.
     pub(super) fn copied_by(&mut self, from: NodeId, key: Key, done: bool) {
         self.replication.copied(self.now, from, key, done);
         let Some(offer) = self.offers.get(&key).copied().filter(|offer| offer.to == from) else {
@@ -125,7 +126,8 @@ impl Cluster {
         if self.head.draining != draining {
             self.head.draining = draining;
             self.refresh_home(self.own);
-            // Until all have heard of it some ask this node about a key and some the next home, and each may grant it.
+            // Announce the change at once. Until all nodes know of it, both this node and the next coordinator may
+            // grant a lease for the same key.
             self.announce_head();
         }
     }
@@ -157,7 +159,7 @@ impl Cluster {
         }
     }
 
-    /// Offers to whom is gone or has not answered go to the next.
+    /// Moves offers to another node if their recipient is down or has timed out.
     pub(super) fn retry_offers(&mut self) {
         let now = self.now;
         let overdue: Vec<(Key, Offer)> = self
@@ -172,7 +174,7 @@ impl Cluster {
         }
     }
 
-    /// Notes how a request to a peer for an object ended.
+    /// Records the outcome of an object request to a peer.
     pub(super) fn answered(&mut self, peer: NodeId, outcome: Outcome) {
         self.health.answered(self.now, peer, outcome);
         if outcome == Outcome::Wrong {
