@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_emptiest_and_idlest_takes_from_the_idlest_holder() {
+    fn emptiest_node_copies_from_least_loaded_holder() {
         let places = [
             place(1, 90, 10, true),
             place(2, 10, 10, true),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_home_is_told_everything() {
+    fn new_coordinator_receives_total_demand() {
         let (mut replication, mut out) = (Replication::new(3), Outbox::default());
         (0..10).for_each(|_| replication.requested(at(0), KEY, 1));
         replication.report(at(2000), node(1), |_| Some(node(2)), &mut out);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_home_knew_that_is_gone_the_next_one_is_told() {
+    fn demand_is_reported_again_when_coordinator_leaves() {
         let (mut replication, mut out) = (Replication::new(3), Outbox::default());
         (0..10).for_each(|_| replication.requested(at(0), KEY, 1));
         replication.report(at(2000), node(1), |_| Some(node(2)), &mut out);

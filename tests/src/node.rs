@@ -309,7 +309,7 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn a_free_port_is_nobodys_until_somebody_asks_for_it() {
+    fn reserved_port_refuses_connections_but_can_be_bound() {
         let address = free_port();
         assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
         for _ in 0..2 {
