@@ -211,7 +211,7 @@ fn service(folder: &Path, size: u64) -> PeerService {
     PeerService::new(Fetcher::new(handles), telemetry, clock, Limits::default())
 }
 
-/// Creates a store with the objects to serve.
+/// Creates a store that holds one object of `size` bytes.
 fn store(folder: &Path, size: u64) -> (Store, Clock) {
     let clock = Clock::system();
     let (dir, room) = (folder.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
