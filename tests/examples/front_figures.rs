@@ -82,8 +82,8 @@ fn main() {
     }
 }
 
-/// Starts a proxy with canned responses. With `is_introduced`, it expects each connection to identify the original
-/// client first.
+/// Starts a proxy with canned responses. With `is_introduced`, it expects each connection to start with a PROXY
+/// protocol header.
 fn central(is_introduced: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

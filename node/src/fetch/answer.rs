@@ -169,7 +169,7 @@ impl Fetcher {
         let has_end = answer.body.has_end() || fetch.wanted.digest().is_some();
         if let Err(reason) = storable.and(if has_end { Ok(()) } else { Err(NotStored::WithoutEnd) }) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
-            // The client gets a root that is not stored here, so the digests of the stored one no longer apply.
+            // The client gets top-level metadata that is not cached, so the cached version's checksums no longer apply.
             if self.options.generations.knows(&fetch.url) {
                 self.options.generations.forget(&fetch.url);
             }
