@@ -147,7 +147,7 @@ fn one_line_is_enough(files: &[(&'static str, &str)]) {
     let before = second.configuration();
     for (machine, packages) in [(&first, 1), (&second, 0)] {
         let said = machine.sh(&format!("curl -fsS http://{address}/-/setup | sh -s -- --family apt"));
-        assert!(said.contains("set up; /usr/local/sbin/imirror-setup --undo takes it back"), "{said}");
+        assert!(said.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"), "{said}");
         costs(machine, packages, "set up by one line");
     }
     node.stop();
@@ -399,7 +399,7 @@ fn what_is_not_for_a_node_stays_between_apt_and_its_server() {
         ("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()),
     ]);
     let said = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
-    for why in ["a query or a token", "its packages are not signed", "wants a name and a password"] {
+    for why in ["a query string or a token", "its packages are not signed", "a user name and a password"] {
         assert!(said.contains(why), "{why}: {said}");
     }
     client.sh(APT);

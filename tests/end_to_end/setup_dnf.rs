@@ -192,7 +192,7 @@ fn no_node_is_asked_for_a_private_url() {
         "IMIRROR_CHECK=yes /usr/local/lib/imirror/dnf-repositories 2>&1 <<'END'\n{}END\n",
         sections.collect::<String>()
     ));
-    assert_eq!(said.matches("a query or a token, which are not for the nodes").count(), private.len(), "{said}");
+    assert_eq!(said.matches("or a token, which are never sent to a node").count(), private.len(), "{said}");
 }
 
 /// microdnf and PackageKit read these copies, and cannot be asked for their settings.

@@ -114,7 +114,7 @@ fn with_packagekit_on_libdnf() -> Site {
     let backend = ("/usr/lib64/packagekit-backend/libpk_backend_dnf.so", "");
     let site = Site::new(System::Stable, &[PACKAGEKIT, backend, ("/libdnf.py", LIBDNF), (LAB_REPO, LAB)]);
     let said = site.set_up("dnf");
-    assert!(said.contains("from now on: one") && !said.contains("left as it is"), "{said}");
+    assert!(said.contains("from now on: one") && !said.contains("Not cached"), "{said}");
     site
 }
 
@@ -254,7 +254,10 @@ fn a_service_that_can_get_no_copy_is_named_and_left_alone() {
     let settings = ("/etc/pacman.conf", "[lab]\nServer = BASE/one\n");
     let site = Site::new(System::Stable, &[PACKAGEKIT, ALPM, settings, refuses]);
     let said = site.set_up("pacman");
-    assert!(said.contains("pacman: cached by") && said.contains("packagekit: systemd cannot show it a copy"), "{said}");
+    assert!(
+        said.contains("pacman: cached by") && said.contains("packagekit: systemd cannot bind-mount a copy"),
+        "{said}"
+    );
     assert!(!site.client.path("/etc/systemd/system/packagekit.service.d/imirror.conf").exists());
 }
 
@@ -276,7 +279,7 @@ fn dnf5_and_its_services_ask_the_node_without_the_plugin() {
         let line = format!("rm -rf /var/cache/libdnf5/lab-*/*; {line}");
         site.goes_past(&format!("/{server}/repodata/repomd.xml"), || site.client.shell(&line))
     };
-    assert!(said.contains("dnf5 when run by you: /usr/bin comes first"), "{said}");
+    assert!(said.contains("dnf5 in this shell, because /usr/bin comes before"), "{said}");
     let service = "systemctl start dnf5-makecache";
     assert!(!goes_past(&site, "one", "/usr/local/bin/dnf5 makecache"));
     assert!(!goes_past(&site, "one", service));
@@ -304,7 +307,7 @@ fn the_plugin_is_installed_by_the_node_and_makes_the_rest_needless() {
     site.client.shell(REMOVE_PLUGIN);
     let installs = || {
         let said = site.set_up("dnf");
-        assert!(said.contains("libdnf5-plugin-actions is installed now"), "{said}");
+        assert!(said.contains("installed libdnf5-plugin-actions"), "{said}");
         said
     };
     assert!(!site.goes_past("/plugin/actions-1-1.rpm", installs));
@@ -314,7 +317,7 @@ fn the_plugin_is_installed_by_the_node_and_makes_the_rest_needless() {
         "{files}"
     );
     assert!(!site.client.path("/etc/systemd/system/dnf5-makecache.service.d").exists());
-    assert!(site.set_up("dnf").contains("it is set up like this already"));
+    assert!(site.set_up("dnf").contains("already set up"));
     let service = || site.client.shell("rm -rf /var/cache/libdnf5; systemctl start dnf5-makecache");
     assert!(!site.goes_past("/plugin/repodata/repomd.xml", service));
 }

@@ -180,7 +180,7 @@ fn zypper_asks_its_own_server_where_it_has_saved_a_password() {
     let lab = Lab::new(signed_rpm_repository);
     let saved = ("/etc/zypp/credentials.cat", "[BASE]\nusername = me\npassword = secret\n");
     let (client, said) = lab.client("zypper", &[ZYPPER_REPO, saved]);
-    assert!(said.contains("left as it is: [lab]: its server wants a password"), "{said}");
+    assert!(said.contains("Not cached: [lab]: its server requires a password"), "{said}");
     zypper_downloads(&client, "");
     assert_eq!(lab.fetched(), (1, 0));
 }
@@ -371,7 +371,7 @@ fn pacman_leaves_to_https_what_nothing_else_protects() {
         for (number, level) in ["Never", "Optional TrustAll", "Optional"].into_iter().enumerate() {
             let settings = PACMAN_SETTINGS.1.replace("Optional DatabaseRequired", level);
             let (client, said) = pacman_client(&lab, (PACMAN_SETTINGS.0, &settings));
-            assert!(said.contains("left as it is: [lab]: only HTTPS protects"), "{level}: {said}");
+            assert!(said.contains("Not cached: [lab]: its packages are not signed"), "{level}: {said}");
             client.sh(PACMAN);
             assert_eq!(lab.fetched(), (number + 1, 0), "{level}");
         }

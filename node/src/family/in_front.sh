@@ -60,13 +60,13 @@ gets_to() { # URL: does the node get to its server? Where this machine does not 
 }
 
 is_for_node() { # URL [yes]: fails for what stays as it is, with $why. The second says that signatures protect it, not HTTPS alone
-  case $2:$1 in :https:*) why='only HTTPS protects its packages, which are not signed' && return 1 ;; esac
+  case $2:$1 in :https:*) why='its packages are not signed: only HTTPS protects them' && return 1 ;; esac
   if is_private "$1"; then
     why=$PRIVATE
   elif ! at_node "$1"; then
-    why='it is nothing that a node fetches'
+    why='unsupported URL scheme or format'
   elif ! gets_to "$1"; then
-    why="$node does not get to its server now"
+    why="$node cannot reach the upstream server"
     [ -z "${IMIRROR_CHECK:-}" ] || request 10 "$at/"
   else
     return 0

@@ -238,6 +238,6 @@ if fetches && find_node && work=$(mktemp -d); then
   run "$@"
   rm -rf "$work"
   ! is_done || exit "$status"
-  printf 'imirror: %s is gone; apk goes on without it\n' "$node" >&2
+  printf 'imirror: %s has stopped responding. Running apk again without the cache.\n' "$node" >&2
 fi
 exec "$program" "$@"

@@ -9,15 +9,15 @@ pacman_place() {
 
 pacman_files() {
   in_path pacman || return
-  note 'pacman --sysroot fetches without a node, too.'
+  note 'pacman --sysroot also bypasses the cache.'
   pacman=$place/pacman
   [ ! -d "$root/etc/PackageKit/alpm.d" ] || show_copy packagekit pacman /etc/pacman.conf "$pacman --imirror="
   # pamac writes pacman.conf by deleting it, which nobody can do with a file that is bound.
   list=/etc/pacman.d/mirrorlist
   if [ -f "$root$list" ] && show_copy pamac-daemon pamac $list "$pacman --imirror-list=" '' $list /etc/pacman.conf "$RUN/pamac/mirrorlist"; then
-    note "pamac asks a node for the repositories of $list, unless root runs it."
+    note "pamac uses the cache for the repositories in $list, except when it is run as root."
   elif [ -e "$root/usr/bin/pamac" ]; then
-    leave "pamac: it has no service or no $list, and so fetches without a node"
+    leave "pamac: pamac-daemon.service or $list is missing"
   fi
 }
 

@@ -63,11 +63,11 @@ END
   chown "$(apt-config dump APT::Sandbox::User --format '%v')" "$work/apt/lists/partial" 2>/dev/null
   timeout 60 apt-get -q -c "$work/apt/conf" update >"$work/apt/said" 2>&1 </dev/null
   if grep -q -e 'did not start correctly' -e 'Failed to exec method' -e 'could not be found' "$work/apt/said"; then
-    why="apt cannot run our program here: $(sed -n 's/^E: //p' "$work/apt/said" | sed q)"
+    why="apt cannot run the imirror transport: $(sed -n 's/^E: //p' "$work/apt/said" | sed q)"
     return 1
   fi
   if grep -Eq '^Get:[0-9]+ https?:' "$work/apt/said" && ! grep -q 'imirror: ' "$work/apt/said"; then
-    why='apt does not get to our program: perl does not run it, or another setting names a transport'
+    why='apt did not run the imirror transport: either Perl failed, or another setting selects a different transport'
     return 1
   fi
   sed -n 's|^imirror: \(https\{0,1\}://.*/\(In\)\{0,1\}Release: \)|\1|p' "$work/apt/said" >"$work/apt/files"

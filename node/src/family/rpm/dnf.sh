@@ -18,7 +18,7 @@ dnf_files() {
   [ -z "$microdnf$packagekit" ] || write "$HERE/dnf-copies" 755 shell_program dnf-copies
   [ -z "$microdnf" ] || in_path microdnf
   [ -z "$packagekit" ] || dnf_for_packagekit
-  [ ! -e "$root/usr/bin/rpm-ostree" ] || leave 'rpm-ostree: it reads repositories from the system that it makes the next one of, and so fetches without a node'
+  [ ! -e "$root/usr/bin/rpm-ostree" ] || leave 'rpm-ostree reads its repositories from the deployment that it is upgrading.'
 }
 
 # PackageKit's dnf.conf names the copies as its repositories. They follow the files while it runs, and the files follow what it changes.
@@ -73,13 +73,13 @@ dnf_check() {
 # Its own downloads come by the node already.
 dnf5_install_actions() {
   if "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
-    tell 'dnf: libdnf5-plugin-actions is installed now, by which dnf5 asks our program'
+    tell 'dnf: installed libdnf5-plugin-actions, which dnf5 needs to run the imirror hook'
     # shellcheck disable=SC2086
     withdraw dnf $without_actions
   else
     dnf5=$HERE/dnf5-in-front
-    [ "$(command -v dnf5)" = /usr/local/bin/dnf5 ] || leave 'dnf5 when run by you: /usr/bin comes first in its path'
-    leave "PackageKit, dnf5daemon and other programs on libdnf5: they need libdnf5-plugin-actions, which cannot be installed: $(grep -m 1 -e '^No match' -e '^>>>' "$work/dnf" || sed -n '$p' "$work/dnf")"
+    [ "$(command -v dnf5)" = /usr/local/bin/dnf5 ] || leave 'dnf5 in this shell, because /usr/bin comes before /usr/local/bin in your PATH.'
+    leave "PackageKit, dnf5daemon and other programs that use libdnf5: they need libdnf5-plugin-actions, which cannot be installed: $(grep -m 1 -e '^No match' -e '^>>>' "$work/dnf" || sed -n '$p' "$work/dnf")"
   fi
 }
 
@@ -88,7 +88,7 @@ dnf_try() { # PROGRAM
   complaint=''
   IMIRROR_CHECK=yes timeout 60 "$1" -q repolist >"$work/dnf" 2>&1 </dev/null || complaint=$(sed -n '$p' "$work/dnf")
   grep -q '^imirror: done' "$work/dnf" || {
-    why="$1 does not get to our program${complaint:+: $complaint}"
+    why="$1 did not run the imirror plugin${complaint:+: $complaint}"
     return 1
   }
   sed -n 's/^imirror: \([^ ]* .*\)/\1/p' "$work/dnf" >>"$work/repositories"

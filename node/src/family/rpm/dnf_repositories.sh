@@ -152,9 +152,9 @@ may_come_from_node() {
     own="$own${own:+ }$url"
   done
   original=${list:-${own%% *}}
-  why='no node answers'
+  why='no node responds'
   [ -n "$node" ] || return
-  why='its server wants a password or a certificate, which is not for the nodes'
+  why='its server requires a password or a client certificate, which is never sent to a node'
   [ -z "$is_private" ] || return
   why='its packages are not signed: only HTTPS protects them'
   case $gpgcheck$repo_gpgcheck in *1*) ;; *) case " $list $own" in *' https:'*) return 1 ;; esac ;; esac
@@ -190,7 +190,7 @@ digest() { # TEXT: as in the names of dnf's folders
 # Does the node get there? Its base URL for the repository is then in $at, and for a list some of its mirrors are in $own.
 ask() {
   if [ -z "$list" ]; then
-    why='it has no URL'
+    why='the repository has no URL'
     # The first of several may be gone.
     for url in $own; do ! locate at_node "$url" || ! has_root || return 0; done
     return 1
@@ -212,12 +212,12 @@ ask() {
 
 has_root() { # at $place
   as_dnf "$place/repodata/repomd.xml$query" || return
-  case $answer in *'<repomd'*) ;; *) why='the node has no repomd.xml of it' && return 1 ;; esac
+  case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
 }
 
 locate() { # AT_NODE URL: where the node has it, in $at, and what is before and behind the path of a file there
   "$1" "$2" || {
-    why="${2:-no URL} is nothing that a node fetches"
+    why="unsupported URL scheme or format: ${2:-no URL}"
     case $2 in *[[:space:]]*) ;; http://?* | https://?*) why=$PRIVATE ;; esac
     return 1
   }

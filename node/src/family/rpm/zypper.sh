@@ -13,7 +13,7 @@ zypper_files() {
   zypper=$place/zypper
   ! has_library packagekit-backend/libpk_backend_zypp.so || zypper_for_packagekit
   for program in /usr/sbin/yast2 /usr/bin/myrlyn; do
-    [ ! -e "$root$program" ] || leave "$program: it is started by its full path and writes the repositories that it reads, and so fetches without a node"
+    [ ! -e "$root$program" ] || leave "$program: it is started by its full path and edits the repository files that it reads, so it bypasses the cache"
   done
 }
 

@@ -3,7 +3,7 @@
 # next when one fails: first `plugin:imirror?…`, for which it asks our resolver, then the repository's own. Their text is the same whether a
 # node answers or not: libzypp builds its cache anew when the first URL of a repository is another.
 
-UNSIGNED='only HTTPS protects its packages, which are not signed'
+UNSIGNED='its packages are not signed: only HTTPS protects them'
 RESOLVER=/usr/lib/zypp/plugins/urlresolver/imirror
 newline='
 '
@@ -126,13 +126,13 @@ consider() { # url|list URL: the first of a repository counts, and each can keep
       if is_private "$2" "$1"; then
         why=$PRIVATE
       elif has_password "$2"; then
-        why='its server wants a password, which is not for the nodes'
+        why='its server requires a password, which is never sent to a node'
       else
         [ -n "$question" ] || question=$1=$(encode "$2")
         return
       fi
       ;;
-    *) why='it is nothing that a node fetches' ;;
+    *) why='unsupported URL scheme or format' ;;
   esac
   leave
 }

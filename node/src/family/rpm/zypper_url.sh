@@ -5,7 +5,7 @@
 
 folder=${ZYPP_CONF%/*}
 folder=${folder##*/}
-folder=$RUN/${folder:-packagekit} url='' list='' again='' proxy='' user_agent='ZYpp 17' why='no node answers'
+folder=$RUN/${folder:-packagekit} url='' list='' again='' proxy='' user_agent='ZYpp 17' why='no node responds'
 while IFS= read -r line && [ -n "$line" ]; do
   case $line in
     url:*) url=${line#url:} ;;

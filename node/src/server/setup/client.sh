@@ -40,14 +40,14 @@ request() { # SECONDS URL [PROXY]: without the third, not even the environment's
   code=${code%%[!0-9]*}
   case $code:$answer in
     200:*) return 0 ;;
-    :*) why="$node does not answer${3:+ by the proxy}" ;;
+    :*) why="$node does not respond${3:+ through the proxy}" ;;
     *'imirror; details="'*)
       why=${answer#*'imirror; details="'}
       why=${why%%\"*}
       # Behind the semicolon stands advice for the node's operator.
       why="$node: ${why%%; *}"
       ;;
-    *) why="$node answers $code there" ;;
+    *) why="$node responded with status $code" ;;
   esac
   return 1
 }
@@ -137,7 +137,7 @@ PUBLIC_PARTS='/by-hash/[^/]*/[^/]*|/(guids|blobstore)/[^/]*|/[0-9]{8}T[0-9]{6}Z|
 CHANGE='([a-z][A-Z0-9]|[A-Z][0-9]|[0-9][A-Za-z])'
 TOKENS="/priv/|/eyJ|[0-9a-f]{8}-[0-9a-f]{4}-|[A-Z2-7]{16}|[0-9a-f]{32}|(${CHANGE}[0-9A-Za-z_-]*){4}"
 
-PRIVATE='its URL has a user name, a query or a token, which are not for the nodes'
+PRIVATE='its URL contains a user name, a query string or a token, which are never sent to a node'
 
 # Nobody can tell a secret in a query by its looks. Lists of mirrors need one; these are the parameters by which they choose mirrors.
 LIST_PARAMETERS='repo|arch|release|version|platform|section|source|debug|infra|content|protocol|country|cc|countme'

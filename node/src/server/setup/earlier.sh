@@ -71,7 +71,7 @@ earlier_file() { # FILE
       change "$1"
     fi
   elif ! has_whole_marks "$1"; then
-    lose "$1: its marks of imirror are damaged; see $1$COPY for what it was before, and put it right by hand"
+    lose "$1: the imirror markers in this file are damaged; repair it manually, using the original in $1$COPY"
   else
     { cp -p "$1" "$work/edited" && unmark "$1" >"$work/edited"; } || no_room
     case $1 in "$root"/etc/zypp/*) ! [ -e "$1$COPY" ] || grep -q -e "^$BEGIN" -e "^$OFF" "$1" || earlier_service "$1$COPY" ;; esac
@@ -105,7 +105,7 @@ follow_link() { # FILE
 
 lose() { # WHAT: why it cannot be taken back
   is_whole=''
-  leave "$1"
+  leave "$1" 'Not reverted'
 }
 
 # --- What has lost its marks, because the package manager has written the file anew

@@ -15,11 +15,11 @@ make_work_folder() {
     for list in said notes files known folders others bound; do : >"$work/$list"; done
     return
   done
-  fail "there is no folder for temporary files: set TMPDIR to one"
+  fail "cannot create a temporary directory; set TMPDIR to a writable directory"
 }
 
 no_room() {
-  fail "nothing was changed: cannot write to $work; set TMPDIR to a folder with some room"
+  fail "nothing was changed: cannot write to $work; set TMPDIR to a directory with free space"
 }
 
 clean_up() {
@@ -227,7 +227,7 @@ remove_files() {
     # Several may need the same program.
     if is_ours "$path" && ! grep -q " $path\$" "$work/others"; then
       # bash goes on looking for a program where it has found it before.
-      case $path in "$SELF") ;; *bin/*) tell "if an open shell says that there is no $path, type: hash -r" ;; esac
+      case $path in "$SELF") ;; *bin/*) tell "If an open shell reports that $path does not exist, run: hash -r" ;; esac
       change "$root$path"
     fi
   done <"$work/reversed"

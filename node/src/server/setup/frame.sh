@@ -6,15 +6,15 @@
 
 usage() {
   cat <<END
-Sets the package managers of this machine up to ask a node of IntelligentMirror first, and to go on without it.
+Configures this machine's package managers to try an IntelligentMirror node first and to fall back to upstream.
 
-  --node HOST:PORT  a node; several in order of preference
+  --node HOST:PORT  use this node; repeat the option to list several nodes in order of preference
   --undo            delete this script's files and revert its edits; installed packages stay
   --dry-run         only show what would change
-  --root FOLDER     set the system below this folder up, such as an image
-  --family NAME     only this package manager, one of$FAMILIES
-  --base ID=URL     dnf, zypper: where this repository is, when its file has only a list of mirrors
-  --help            this text
+  --root DIRECTORY  set up the system under this directory, such as a mounted image
+  --family NAME     set up only this package manager, one of$FAMILIES
+  --base ID=URL     dnf, zypper: use this base URL for a repository that has only a mirror list
+  --help            show this help
 END
 }
 
@@ -28,10 +28,10 @@ main() {
 '
   root='' nodes='' bases='' families='' undo='' dry_run='' of_site='' works='' edited='' is_locked=''
   arguments "$@"
-  [ -n "$dry_run" ] || [ -w "$root/etc" ] || fail "nothing was changed: $root/etc cannot be written; run this as root"
+  [ -n "$dry_run" ] || [ -w "$root/etc" ] || fail "nothing was changed: $root/etc is not writable; run this as root"
   # Files in the folder below the mount point would be hidden after the transaction.
   if [ -n "${TRANSACTIONAL_UPDATE:-}" ] && is_not_mounted /usr/local; then
-    fail "nothing was changed: run \`mount /usr/local\` first, which a transaction leaves out"
+    fail "nothing was changed: /usr/local is not mounted in this transaction; run \`mount /usr/local\` first"
   fi
   [ -n "$dry_run" ] || lock
   make_work_folder
@@ -65,14 +65,14 @@ set_up() {
   keep_files
   if [ -n "$dry_run" ]; then
     show_changes
-    for family in $chosen; do tell "$family: would ask $(names "$nodes") first (--dry-run does not try it)"; done
+    for family in $chosen; do tell "$family: would try $(names "$nodes") first (not tested because of --dry-run)"; done
   else
     commit
     for name in $chosen; do try "$name"; done
     [ -n "$works" ] || nothing_set_up
     accept
   fi
-  finish 'it is set up like this already' "set up; $SELF --undo takes it back"
+  finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
   cat "$work/notes"
 }
 
@@ -80,7 +80,7 @@ prepare() { # FAMILY: whatever it needs is staged
   family=$1
   "${family}_place"
   if [ ! -e "$root$place" ]; then
-    [ -z "$families" ] || fail "no $family is installed here: there is no $root$place"
+    [ -z "$families" ] || fail "$family is not installed: $root$place does not exist"
     return 0
   fi
   staged=$changes taken=''
@@ -90,7 +90,7 @@ prepare() { # FAMILY: whatever it needs is staged
   if [ -n "$taken" ]; then
     changes=$staged
     mv "$work/before" "$work/files"
-    leave "$family: somebody else's file is at $taken"
+    leave "$family: cannot write $taken because somebody else's file already exists there"
   elif grep -q "^$family " "$work/files"; then
     chosen="$chosen $family"
   else
@@ -102,15 +102,15 @@ prepare() { # FAMILY: whatever it needs is staged
 try() { # FAMILY
   family=$1 node=$alive ready='' why=''
   if [ -n "$root" ]; then
-    tell "$family: asks $(names "$nodes") first (not tried below $root)"
+    tell "$family: will try $(names "$nodes") first (not tested under $root)"
   elif ! "${family}_check"; then
     withdraw "$family"
-    leave "$family: ${why:-our program does not work on this machine}"
+    leave "$family: ${why:-the imirror hook does not work on this machine}"
     return 0
   elif [ -n "$ready" ]; then
     tell "$family: cached by $(names "$nodes") from now on: $ready"
   else
-    tell "$family: asks $(names "$nodes") first, but none of its repositories came from there now"
+    tell "$family: will try $(names "$nodes") first, but no repository was served from the cache during the test"
   fi
   [ -n "$root" ] || check_services
   works=yes
@@ -118,7 +118,7 @@ try() { # FAMILY
 
 nothing_set_up() {
   cat "$work/said" >&2
-  fail "nothing was changed: nothing of${families:- this machine} can be set up"
+  fail "nothing was changed: cannot set up${families:- any package manager on this machine}"
 }
 
 take_back() {
@@ -137,7 +137,7 @@ take_back() {
     commit
     accept
   fi
-  finish "there is nothing of imirror's to take back" 'taken back'
+  finish "imirror is not set up on this machine." 'Setup removed.'
   [ -n "$is_whole" ] || exit 4
 }
 
@@ -146,7 +146,7 @@ finish() { # NOTHING DONE: what is said when there was nothing to change, and wh
   if [ "$changed" = 0 ]; then
     say "$1"
   elif [ -n "$dry_run" ]; then
-    say 'nothing was changed: --dry-run'
+    say 'Dry run: nothing was changed.'
   else
     say "$2"
   fi
@@ -160,7 +160,7 @@ arguments() {
       --undo) undo=yes ;;
       --dry-run) dry_run=yes ;;
       --node | --root | --family | --base)
-        [ $# -gt 1 ] || fail "$1 needs a value; --help lists the options" 2
+        [ $# -gt 1 ] || fail "$1 requires a value. Use --help to list the options." 2
         option "$1" "$2"
         shift
         ;;
@@ -169,7 +169,7 @@ arguments() {
         usage
         exit 0
         ;;
-      *) fail "there is no option $1; --help lists them" 2 ;;
+      *) fail "Unknown option: $1. Use --help to list the options." 2 ;;
     esac
     shift
   done
@@ -178,7 +178,7 @@ arguments() {
   [ -n "$nodes" ] || for name in ${IMIRROR_NODE:-}; do option --node "$name"; done
   # So has what comes from a node, which names some of its site.
   [ -n "$nodes" ] || for name in ${IMIRROR_SITE:-}; do option --node "$name" && of_site=yes; done
-  [ -n "$nodes" ] || fail "name a node: --node HOST:PORT" 2
+  [ -n "$nodes" ] || fail "No node was specified. Use --node HOST:PORT." 2
 }
 
 option() { # NAME VALUE
@@ -188,7 +188,7 @@ option() { # NAME VALUE
       nodes="${nodes:+$nodes }$node"
       ;;
     --root)
-      [ -d "$2" ] || fail "--root $2: there is no such folder" 2
+      [ -d "$2" ] || fail "--root $2: no such directory" 2
       root=${2%/}
       ;;
     --family)
@@ -202,9 +202,9 @@ option() { # NAME VALUE
         =* | *[[:space:]]*) ;;
         *=http://?* | *=https://?*) bases="$bases $2" && return ;;
       esac
-      fail "--base $2: expected ID=URL, say epel=https://mirror.example.org/epel/9/" 2
+      fail "--base $2: expected ID=URL, for example epel=https://mirror.example.org/epel/9/" 2
       ;;
-    *) fail "there is no option $1; --help lists them" 2 ;;
+    *) fail "Unknown option: $1. Use --help to list the options." 2 ;;
   esac
 }
 
@@ -214,7 +214,7 @@ node_name() { # TEXT: the node as it can stand in every file, in $node
   case $node in
     \[*\]:*) host=${node%:*} port=${node##*:} ;;
     \[*\]) host=$node port=3142 ;;
-    *:*:*) fail "--node $1: an IPv6 address stands in brackets, [2001:db8::1]:3142" 2 ;;
+    *:*:*) fail "--node $1: put an IPv6 address in brackets, for example [2001:db8::1]:3142" 2 ;;
     *:*) host=${node%:*} port=${node#*:} ;;
     *) host=$node port=3142 ;;
   esac
@@ -227,12 +227,12 @@ node_name() { # TEXT: the node as it can stand in every file, in $node
     *) characters=$host ;;
   esac
   case $characters in
-    *[!A-Za-z0-9:._-]*) fail "--node $1: this is no name of a host; expected HOST:PORT, say lab1.example.org:3142" 2 ;;
+    *[!A-Za-z0-9:._-]*) fail "--node $1: not a valid host name; expected HOST:PORT, for example lab1.example.org:3142" 2 ;;
   esac
   case $port in
     '' | 0* | *[!0-9]* | ??????*) port=65536 ;;
   esac
-  [ "$port" -lt 65536 ] || fail "--node $1: this is no port; expected HOST:PORT, say lab1.example.org:3142" 2
+  [ "$port" -lt 65536 ] || fail "--node $1: not a valid port; expected HOST:PORT, for example lab1.example.org:3142" 2
   node=$host:$port
 }
 
@@ -251,8 +251,8 @@ tell() { # TEXT, at the end
   say "$1" >>"$work/said"
 }
 
-leave() { # "WHAT: WHY" something stays as it is. Passwords in URLs are not shown
-  line=$(say "left as it is: $1" | sed 's,://[^/@ ]*@,://,g')
+leave() { # "WHAT: WHY" [HEADING]: something stays as it is. Passwords in URLs are not shown
+  line=$(say "${2:-Not cached}: $1" | sed 's,://[^/@ ]*@,://,g')
   grep -qxF -e "$line" "$work/said" || tell "$line"
 }
 
@@ -321,7 +321,7 @@ choose_nodes() {
       *)
         # One that its site names answers others: this machine may have no way to it.
         [ -z "$of_site" ] || continue
-        [ -n "$root" ] || has_address "$node" || fail "--node $node: this machine finds no address for that name; nothing was changed"
+        [ -n "$root" ] || has_address "$node" || fail "--node $node: cannot resolve the host name; nothing was changed"
         no_answer "$node"
         lasting="${lasting:+$lasting }$node"
         ;;
@@ -332,7 +332,7 @@ choose_nodes() {
 
 no_answer() { # NODE
   refusal=$(get 2 "http://$1/-/setup" | sed -n "s/^# Refused: //p")
-  printf 'imirror: warning: %s\n' "${refusal:-no node answers at $1 now. If it is on, its firewall has to let this machine in}" >&2
+  printf 'imirror: warning: %s\n' "${refusal:-no node responds at $1. If the node is running, check that its firewall allows this machine}" >&2
 }
 
 # An address may be another tomorrow. The name of the machine is as good if this one finds the same address by it.

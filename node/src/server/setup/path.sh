@@ -27,15 +27,15 @@ in_path() { # NAME: writes our program where it is found before the package mana
     [ "$count" -le "$most" ] || place=$folder most=$count
   done
   if [ -z "$place" ] && [ -n "$forbidden" ]; then
-    leave "$1: a rule of sudo names $itself/$1, and would not let our program run. Add $forbidden to it, and run this again"
+    leave "$1: a sudo rule names $itself/$1 and would block the imirror wrapper. Add $forbidden to the rule and run the setup again"
     return 1
   fi
   [ -n "$place" ] || place=/usr/local/bin
   write "$place/$1" 755 shell_program "$1"
   while read -r user path; do
-    [ -z "$path" ] || is_first "$place" || leave "$1 when run by $user: $itself comes first in its path"
+    [ -z "$path" ] || is_first "$place" || leave "$1 when run by $user: $itself comes before the imirror wrapper in PATH"
   done <"$work/paths"
-  [ -z "$itself" ] || note "What calls $itself/$1 by its full path, as jobs of cron do, fetches without a node."
+  [ -z "$itself" ] || note "Cron jobs and scripts that call $itself/$1 by its full path bypass the cache."
 }
 
 # Rules that permit or forbid a program name its path, or its folder. Ours has another.
@@ -85,7 +85,7 @@ check_in_path() { # NAME USER-AGENT
   user_agent=$2
   ours=$(sed -n "s,^$1 \\(/usr/.*bin/$1\\)\$,\\1,p" "$work/files")
   "$ours" --imirror >"$work/shown" 2>/dev/null </dev/null || {
-    why="$ours does not run here"
+    why="$ours cannot run on this machine"
     return 1
   }
   while IFS= read -r line; do

@@ -32,14 +32,14 @@ After=$maker.service${1:+ $maker.path}
 BindPaths=-$copy:$shown${line:+$newline$line}" || return
   say "$family $service $shown" >>"$work/bound"
   unit "$maker.service" "[Unit]
-Description=Copy of $shown with a node of IntelligentMirror
+Description=Copy of $shown that uses an IntelligentMirror node
 StartLimitIntervalSec=0
 
 [Service]
 Type=oneshot
 ExecStart=-/bin/sh -c 'test -e $shown && timeout 12 $command$copy || rm -f $copy'"
   [ $# = 0 ] || unit "$maker.path" "[Unit]
-Description=Changes that concern the copy of $shown
+Description=Watch for changes that affect the copy of $shown
 StopWhenUnneeded=yes
 
 [Path]
@@ -52,7 +52,7 @@ check_services() {
   while read -r owner service shown; do
     if [ "$owner" != "$family" ] || ! grep -qF " $UNITS/$service.service.d/" "$work/files" || binds "$shown"; then continue; fi
     withdraw "$family" "$UNITS/$service.service.d/imirror.conf"
-    leave "$service: systemd cannot show it a copy of $shown here, and so it fetches without a node"
+    leave "$service: systemd cannot bind-mount a copy of $shown on this machine, so the service bypasses the cache"
   done <"$work/bound"
 }
 

@@ -188,14 +188,14 @@ fn no_file_but_ours_changes_and_all_of_ours_go_in_every_shell() {
         );
         let (code, said) = machine.run(shell, &set_up);
         assert!(
-            code == 0 && said.contains("set up; /usr/local/sbin/imirror-setup --undo takes it back"),
+            code == 0 && said.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"),
             "{shell:?}: {said}"
         );
         assert_eq!(others(&machine), theirs, "{shell:?}");
         assert_eq!(machine.read("usr/local/lib/imirror/nodes"), format!("{node}\n"));
         let after = machine.all();
         let (code, said) = machine.run(shell, &set_up);
-        assert!(code == 0 && said.contains("set up like this already") && machine.all() == after, "{shell:?}: {said}");
+        assert!(code == 0 && said.contains("already set up") && machine.all() == after, "{shell:?}: {said}");
         let texts: Vec<_> = after.into_values().collect();
         assert_eq!(*expected.get_or_insert_with(|| texts.clone()), texts, "{shell:?}");
         // The copy on the client needs no node, and nothing else.
@@ -331,17 +331,20 @@ fn what_sudo_permits_by_its_path_stays_permitted() {
         machine.write("etc/sudoers.d/joe", rule.as_bytes());
         let (code, said) = machine.sh(&set_up);
         assert_eq!((code, ours.exists()), (0, is_set_up), "{rule}: {said}");
-        let why = "left as it is: pacman: a rule of sudo names /bin/pacman, and would not let our program run. Add /usr/local/";
+        let why =
+            "Not cached: pacman: a sudo rule names /bin/pacman and would block the imirror wrapper. Add /usr/local/";
         assert_eq!(said.contains(why), !is_set_up, "{rule}: {said}");
     }
     // Our program is written even if sudo finds the package manager itself first: it serves everybody else.
     machine.write("etc/sudoers", b"Defaults secure_path=/bin:/usr/local/bin\njoe ALL=/usr/bin/pacman\n");
     let (code, said) = machine.sh(&set_up);
-    assert!(code == 0 && ours.exists() && said.contains("pacman when run by sudo: /bin comes first"), "{said}");
+    assert!(code == 0 && ours.exists() && said.contains("pacman when run by sudo: /bin comes before"), "{said}");
     // An open shell would go on looking for ours.
     let (code, said) = machine.sh("--undo");
     assert!(
-        code == 0 && !ours.exists() && said.contains("no /usr/local/bin/pacman, type: hash -r\ntaken back"),
+        code == 0
+            && !ours.exists()
+            && said.contains("/usr/local/bin/pacman does not exist, run: hash -r\nSetup removed"),
         "{said}"
     );
 }
@@ -382,23 +385,23 @@ fn half_a_script_does_nothing() {
 fn wrong_usage_is_told() {
     let machine = Machine::with(&[("etc/yum.repos.d/a.repo", b"[a]\nbaseurl=https://example.org/\n")]);
     for (flags, why) in [
-        ("", "name a node: --node HOST:PORT"),
-        ("--node", "--node needs a value"),
-        ("--node 2001:db8::1", "an IPv6 address stands in brackets"),
-        ("--node lab1;x", "this is no name of a host"),
-        ("--node lab1:0", "this is no port"),
-        ("--node lab1:65536", "this is no port"),
-        ("--node $(x):1", "this is no name of a host"),
+        ("", "Use --node HOST:PORT"),
+        ("--node", "--node requires a value"),
+        ("--node 2001:db8::1", "put an IPv6 address in brackets"),
+        ("--node lab1;x", "not a valid host name"),
+        ("--node lab1:0", "not a valid port"),
+        ("--node lab1:65536", "not a valid port"),
+        ("--node $(x):1", "not a valid host name"),
         ("--node lab1 --family yum", "expected one of"),
         ("--node lab1 --base a=x", "expected ID=URL"),
-        ("--node lab1 --root /nowhere", "there is no such folder"),
-        ("--nod lab1", "there is no option --nod"),
+        ("--node lab1 --root /nowhere", "no such directory"),
+        ("--nod lab1", "Unknown option: --nod"),
     ] {
         let (code, said) = machine.sh(flags);
         assert!(code == 2 && said.contains(why), "{flags}: {said}");
     }
     let (code, said) = machine.sh("--node lab1 --family pacman");
-    assert!(code == 1 && said.contains("no pacman is installed here: there is no /etc/pacman.conf"), "{said}");
+    assert!(code == 1 && said.contains("pacman is not installed: /etc/pacman.conf does not exist"), "{said}");
     assert!(machine.sh("--help").1.contains("--undo"));
 }
 
@@ -568,7 +571,7 @@ fn somebody_elses_file_in_the_place_of_ours_stays() {
     let machine = Machine::with(&[("etc/apt/apt.conf.d/imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
     let before = machine.all();
     let (code, said) = machine.sh(&format!("--node {}", node()));
-    assert!(code == 1 && said.contains("somebody else's file is at /etc/apt/apt.conf.d/imirror.conf"), "{said}");
+    assert!(code == 1 && said.contains("/etc/apt/apt.conf.d/imirror.conf because somebody else's file"), "{said}");
     assert_eq!(machine.all(), before);
 }
 

@@ -25,11 +25,11 @@ def add_mirror(text: str, url: str) -> str:
     try:
         settings = json.loads(text)
     except ValueError as error:
-        raise Stays('it is no JSON ({})'.format(error)) from error
+        raise Stays('the file is not valid JSON ({})'.format(error)) from error
     if not isinstance(settings, dict):
-        raise Stays('it has no settings')
+        raise Stays('the file does not contain a JSON object')
     if 'registry-mirrors' in settings:
-        raise Stays('it names a mirror already')
+        raise Stays('registry-mirrors is already set')
     return text.replace('{', '{' + pair + (', ' if settings else ''), 1)
 
 
@@ -48,13 +48,13 @@ def add_path(text: str, folder: str) -> str:
     """`config_path` of its CRI plugin, which ignores that where there are `registry.mirrors`."""
     code = re.sub(r'^\s*#.*$', '', text, flags=re.MULTILINE)
     if re.search(r'registry\.mirrors', code):
-        raise Stays('it names mirrors already, beside which it reads no others')
+        raise Stays('registry.mirrors is already set, so containerd would ignore config_path')
     line = '  config_path = "{}"\n'.format(folder)
     named = re.search(r'^([ \t]*config_path\s*=\s*)["\'](.*)["\'][ \t]*\n', text, re.MULTILINE)
     if named and named.group(2) == folder:
         return text  # Of ours, or as good.
     if named and named.group(2):
-        raise Stays('it reads them from {} already'.format(named.group(2)))
+        raise Stays('config_path is already set to {}'.format(named.group(2)))
     if named:  # As `containerd config default` writes it.
         return text[: named.start()] + line + '#imirror# ' + text[named.start() :]
     table = 'io.containerd.cri.v1.images' if re.search(r'^\s*version\s*=\s*3', text, re.MULTILINE) else 'io.containerd.grpc.v1.cri'
@@ -74,7 +74,7 @@ def add_index(text: str, url: str) -> str:
     """`index-url`, for all users."""
     text = remove_index(text, url)
     if re.search(r'^[ \t]*(extra[-_])?index[-_]url[ \t]*[=:]', text, re.MULTILINE | re.IGNORECASE):
-        raise Stays('it names an index already')
+        raise Stays('a package index is already configured')
     section = re.search(r'^\[global\][ \t]*', text, re.MULTILINE)
     if section:
         return text[: section.end()] + '\nindex-url = ' + url + text[section.end() :]

@@ -134,11 +134,11 @@ class Web:
                 return answer
             target = urljoin(url, place)
             if urlsplit(url).scheme == 'https' and urlsplit(target).scheme != 'https':
-                raise OSError(f'{url} leads away from HTTPS')
+                raise OSError(f'{url} redirects to a URL without HTTPS')
             if urlsplit(target).netloc != urlsplit(url).netloc:
                 sent.pop('Authorization', None)
             url = target
-        raise OSError(f'{url} leads in circles')
+        raise OSError(f'{url} redirects too many times')
 
     def once(self, url: str, headers: Headers, method: str = 'GET', size_max: int = PAGE_MAX) -> Answer:
         """One answer, whatever it is."""
@@ -191,7 +191,7 @@ class Web:
         # Through the node's tunnel: whom this machine trusts stays the same.
         node = self.nodes.one()
         if node is None:
-            raise OSError(f'no way to {netloc}')
+            raise OSError(f'cannot reach {netloc}')
         at, _, node_port = node.rpartition(':')
         connection = HTTPSConnection(at.strip('[]'), int(node_port), timeout=PATIENCE, context=self.tls)
         connection.set_tunnel(host, port)
@@ -257,7 +257,7 @@ class Registries:
             said = json.loads(answer.body.decode())
             token, seconds = said.get('token') or said['access_token'], float(said.get('expires_in') or 60)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise OSError('{} gives no token'.format(challenge['realm'])) from error
+            raise OSError('{} did not return a token'.format(challenge['realm'])) from error
         if len(self.tokens) >= TOKENS_MAX:
             self.tokens.clear()
         self.tokens[host, repository] = (str(token), time.monotonic() + seconds * 0.9)

@@ -39,14 +39,14 @@ nearest_files() {
   if [ -n "$root" ]; then units=$root/etc/systemd/system; else units=/run/systemd/system; fi
   [ -d "$units" ] || missing="${missing:+$missing and }systemd"
   if [ -n "$missing" ]; then
-    leave "$family: it needs a program of ours, and that needs $missing"
+    leave "$family: the local proxy requires $missing"
     return 1
   fi
   write "$HERE/nearest.py" 755 program nearest.py
   write /etc/systemd/system/imirror-nearest.service 644 cat <<END
 # $OURS; $SELF --undo deletes it.
 [Unit]
-Description=Leads container tools, pip and Flatpak to a node of IntelligentMirror
+Description=IntelligentMirror local proxy for container tools, pip and Flatpak
 After=network.target
 
 [Service]
@@ -66,7 +66,7 @@ END
 }
 
 nearest_check() {
-  python3 "$HERE/nearest.py" --version >/dev/null 2>&1 || { why='our program does not run with this Python' && return 1; }
+  python3 "$HERE/nearest.py" --version >/dev/null 2>&1 || { why='the local proxy does not run with this version of Python' && return 1; }
   for action in daemon-reload 'enable imirror-nearest.service' 'restart imirror-nearest.service'; do
     # shellcheck disable=SC2086
     systemctl $action >/dev/null 2>&1
@@ -77,7 +77,7 @@ edit() { # PATH EDIT VALUE…: a key of ours in somebody else's file; fails with
   edited=$1
   shift
   program keys.py >"$work/keys.py"
-  follow_link "$root$edited" || { why='it leads out of the system' && return 1; }
+  follow_link "$root$edited" || { why='the file is a symbolic link that points outside the target system' && return 1; }
   if [ -e "$file" ]; then cp -p "$file" "$work/edited"; else (umask 022 && : >"$work/edited"); fi || no_room
   cp "$work/edited" "$work/unedited"
   python3 "$work/keys.py" "$@" <"$work/unedited" 2>"$work/error" >"$work/edited" || {
@@ -99,7 +99,7 @@ podman_files() {
   settings=''
   for registry in $REGISTRIES; do
     if grep -rqsE --exclude=50-imirror.conf "^ *(location|prefix) *= *\"${registry}[\"/]" "$root/etc/containers/registries.conf" "$root/etc/containers/registries.conf.d"; then
-      leave "$registry in /etc/containers: it has settings already"
+      leave "$registry in /etc/containers: this registry is already configured"
     else
       settings="$settings
 [[registry]]
@@ -117,7 +117,7 @@ insecure = true
 hosts_files() { # FOLDER
   for registry in $REGISTRIES; do
     if [ -e "$root$1/$registry" ] && ! is_ours "$1/$registry/hosts.toml"; then
-      leave "$registry in $1: it has settings already"
+      leave "$registry in $1: this registry is already configured"
     else
       # Without "resolve" the registry itself is asked what a tag means.
       write "$1/$registry/hosts.toml" 644 printf '# %s; %s --undo deletes it.\n[host."http://%s"]\n  capabilities = ["pull"]\n  dial_timeout = "200ms"\n' \
@@ -144,7 +144,7 @@ docker_keys() { edit /etc/docker/daemon.json remove-mirror "http://$NEAREST"; }
 images_check() {
   nearest_check || return
   # Nodes of earlier versions have no images.
-  get 5 "http://$alive/v2/" >/dev/null || { why="$alive has no container images: it is of an earlier version" && return 1; }
+  get 5 "http://$alive/v2/" >/dev/null || { why="$alive runs an earlier version that does not cache container images" && return 1; }
   ready "images of $(names "$REGISTRIES")"
 }
 
@@ -152,9 +152,9 @@ podman_check() { images_check; }
 
 containerd_check() {
   images_check || return
-  note 'containerd reads its config.toml when it starts: restart it when that suits you.'
+  note 'containerd reads config.toml only at startup. Restart containerd to apply the change.'
   for distribution in k3s rke2; do
-    [ ! -d "/etc/rancher/$distribution" ] || note "$distribution has a file of its own, /etc/rancher/$distribution/registries.yaml. It takes
+    [ ! -d "/etc/rancher/$distribution" ] || note "$distribution has its own registry settings. Add this to /etc/rancher/$distribution/registries.yaml:
   mirrors: {docker.io: {endpoint: [\"http://$NEAREST\"]}}"
   done
 }
@@ -162,7 +162,7 @@ containerd_check() {
 docker_check() {
   images_check || return
   # shellcheck disable=SC2016 # it is no command here
-  note 'Docker reads its daemon.json when it starts: run `systemctl reload docker` when that suits you.'
+  note 'Docker has not read the new daemon.json yet. Run `systemctl reload docker` to apply the change.'
 }
 
 # --- Python packages
@@ -181,9 +181,9 @@ find_index() {
 python_objection() { # in $why
   why=''
   if ! find_index; then
-    why='there is no pip that names the public index'
+    why='cannot find a pip installation from which to read the URL of the public index'
   elif grep -Eiqs '^[^#]*https?_proxy=.' "$root/etc/environment" "$root/etc/profile" || grep -Eirqs '^[^#]*https?_proxy=.' "$root/etc/profile.d"; then
-    why="this machine's users have a proxy, which would be asked for $NEAREST, too"
+    why="users of this machine have a proxy configured, which would also receive the requests for $NEAREST"
   fi
   [ -n "$why" ]
 }
@@ -227,7 +227,7 @@ END
 
 uv_check() {
   pip_check
-  note 'uv asks the node from the next login on.'
+  note 'uv will use the cache after your next login.'
 }
 
 # --- Flatpak and OSTree: the list of a remote's servers begins with the program on this machine
