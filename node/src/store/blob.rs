@@ -1,5 +1,6 @@
-//! An open object of the store. It hands out bytes only after it has checked them against the object's name: once after each start, again when
-//! they come from the disk a day or more later, and never when the file has changed.
+//! An open object in the store. Its bytes are served only after they have been verified against the object's hash. They
+//! are verified once after each start, and again when they are read from disk a day or more later. A file that has been
+//! modified is never served.
 
 mod mapped;
 #[cfg(test)]
@@ -26,20 +27,20 @@ use values::load_values;
 
 pub(super) use values::hash_file;
 
-/// Objects up to this size are kept in memory while they are hot; for larger ones `sendfile` costs less than a copy.
+/// Hot objects up to this size are kept in memory. For larger objects, `sendfile` is cheaper than a copy.
 const IN_MEMORY_MAX: u64 = 8 * 1024;
 
-/// Most bytes checked by one call.
+/// Maximum number of bytes that one call verifies.
 const CHECK_MAX: u64 = 4 * 1024 * 1024;
 
-/// See the module head.
+/// An open object that serves only verified bytes.
 #[derive(Debug)]
 pub struct Blob {
     object: ObjectId,
     len: u64,
-    /// Until this time, in milliseconds since 1970, all of a small file is known to be in memory.
+    /// A small file is assumed to be fully in the page cache until this time, in milliseconds since the Unix epoch.
     at_hand_until: AtomicU64,
-    /// The same as in `content`, so that most answers look at nothing else.
+    /// Duplicates the mapping in `content`, so that most responses do not need to access `content`.
     mapping: Option<Arc<Mapping>>,
     /// Number of hot entries that share this object.
     names: AtomicUsize,
@@ -47,7 +48,7 @@ pub struct Blob {
     clock: Clock,
 }
 
-/// Bytes of an object that can be sent without waiting.
+/// The location of verified bytes that can be sent without blocking.
 #[derive(Debug, Clone, Copy)]
 pub enum Ready<'a> {
     Memory(&'a Bytes),
@@ -61,7 +62,7 @@ enum Content {
 }
 
 impl Blob {
-    /// How many hot entries have it.
+    /// Returns the counter of hot entries that share this object.
     pub(super) fn names(&self) -> &AtomicUsize {
         &self.names
     }
@@ -91,7 +92,7 @@ impl Blob {
         Ok(Self::of(entry.object, entry.size, content, clock))
     }
 
-    /// An object that has just been written and hashed.
+    /// Wraps an object that has just been written and hashed, and therefore counts as verified.
     pub(super) fn fresh(
         object: ObjectId,
         mapping: &Arc<Mapping>,
@@ -133,8 +134,8 @@ impl Blob {
         matches!(self.content, Content::Memory(_))
     }
 
-    /// The list of its groups' chaining values, one after the other, as a [`super::GroupList`] takes it; empty for one group
-    /// or less.
+    /// Returns the concatenated chaining values of the object's groups, from which a [`super::GroupList`] is built. The
+    /// list is empty for an object of at most one group.
     pub fn list(&self) -> &[u8] {
         match &self.content {
             Content::File(mapped) if self.len > GROUP => mapped.values.as_flattened(),
@@ -142,12 +143,12 @@ impl Blob {
         }
     }
 
-    /// The mapping that bytes of this object may be slices of.
+    /// Returns the file mapping, or `None` if the object is held in memory.
     pub fn mapping(&self) -> Option<&Arc<Mapping>> {
         self.mapping.as_ref()
     }
 
-    /// Bytes of memory that it takes to keep this at hand, roughly.
+    /// Returns the approximate heap memory, in bytes, that is needed to keep this object open.
     pub(super) fn overhead(&self) -> u64 {
         match &self.content {
             Content::Memory(bytes) => bytes.len() as u64,
@@ -155,7 +156,7 @@ impl Blob {
         }
     }
 
-    /// The bytes, if they have been checked and lie at hand. Never waits for a disk.
+    /// Returns the bytes in `range` if they are verified and in memory. Never waits for the disk.
     pub fn ready(&self, range: Range<u64>, now: Timestamp) -> Option<Bytes> {
         match self.ready_in(&range, now)? {
             Ready::Memory(bytes) => Some(bytes.slice(to_usize(&range)?)),
@@ -163,9 +164,9 @@ impl Blob {
         }
     }
 
-    /// Returns the place of the bytes, if they have been checked and lie at hand. Never waits for a disk.
+    /// Returns the location of the bytes in `range` if they are verified and in memory. Never waits for the disk.
     pub fn ready_in(&self, range: &Range<u64>, now: Timestamp) -> Option<Ready<'_>> {
-        // Most answers need only this field.
+        // Fast path: a small file that was recently found in the page cache needs no further checks.
         if let Some(mapping) = &self.mapping
             && now.0 < self.at_hand_until.load(Ordering::Relaxed)
         {
@@ -183,8 +184,8 @@ impl Blob {
         }
     }
 
-    /// The first bytes of the range, at most 4 MiB, checked and in memory, so that they can be read through the mapping. `Corrupt` means that the
-    /// object is useless.
+    /// Returns the first bytes of `range`, verified and loaded into memory, so that they are safe to read through the
+    /// mapping. One call verifies at most 4 MiB. A `Corrupt` error means that the object is unusable.
     pub async fn bytes(self: &Arc<Self>, range: Range<u64>) -> Result<Bytes, Fault> {
         if let Some(bytes) = self.ready(range.clone(), self.clock.now()).filter(|_| self.is_read(&range)) {
             return Ok(bytes);
@@ -194,7 +195,7 @@ impl Blob {
         checked.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
     }
 
-    /// Reads the range, and checks it unless that has been done lately. Blocks.
+    /// Reads up to `CHECK_MAX` bytes of `range` and verifies them, unless they were verified recently. Blocks.
     pub(super) fn check(&self, range: Range<u64>) -> Result<Bytes, Fault> {
         let Content::File(mapped) = &self.content else {
             return self
@@ -209,7 +210,8 @@ impl Blob {
         self.check_anew(mapped, range)
     }
 
-    /// `sendfile` reports an error for pages that the disk cannot read. Touching such a page would end the process.
+    /// Returns whether the pages in `range` have been read successfully. `sendfile` reports an error for a page that
+    /// the disk cannot read, but accessing that page through the mapping would kill the process.
     fn is_read(&self, range: &Range<u64>) -> bool {
         self.mapping.as_ref().is_none_or(|mapping| to_usize(range).is_some_and(|range| mapping.is_up_to_date(&range)))
     }
@@ -252,12 +254,12 @@ impl Blob {
         Ok(mapped.mapping.bytes(range))
     }
 
-    /// Reads it from the start, checked. Each read may block.
+    /// Returns a reader that verifies the object as it reads from the start. Each read can block.
     pub fn reader(self: Arc<Self>) -> impl std::io::Read {
         BlobReader { blob: self, at: 0 }
     }
 
-    /// Checks everything anew, whatever has been checked before. Blocks.
+    /// Verifies the whole file, including ranges that were verified earlier. Blocks.
     pub(super) fn check_all(&self) -> Result<(), Fault> {
         let Content::File(mapped) = &self.content else { return Ok(()) };
         let mut at = 0;
@@ -274,7 +276,7 @@ fn corrupt(object: &ObjectId) -> Fault {
     Fault::new(Cause::Corrupt { object: object.to_string().into() })
 }
 
-/// The object is damaged, unless the error says nothing about this file.
+/// Reports a read error as corruption if it concerns this particular file, and as a disk fault otherwise.
 fn unreadable(object: &ObjectId, error: &std::io::Error) -> Fault {
     if files::is_lost(error) { corrupt(object) } else { Fault::disk("reading an object", error) }
 }

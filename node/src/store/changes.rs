@@ -1,4 +1,4 @@
-//! Changes to the store: look-ups see them at once, the index and the files follow.
+//! Applies changes to the store. Lookups see a change immediately; the index and the files are updated later.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,37 +14,37 @@ use super::{Blob, Entry, Inner, ObjectId, Store, files};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 
-/// Changes written at once.
+/// Maximum number of queued changes that the writer thread collects for one batch.
 pub(super) const CHANGES_MAX: usize = 4096;
 
-/// A caller with many changes waits while so many are still unwritten.
+/// Bulk operations wait while this many changes are unwritten.
 pub(super) const PENDING_MAX: usize = 2 * CHANGES_MAX;
 
-/// Objects whose files are deleted under one lock.
+/// Number of objects whose files are deleted per acquisition of the `naming` lock.
 pub(super) const DELETED_AT_ONCE: usize = 256;
 
-/// Learns what the store holds, and knows what other nodes hold. The store calls it while it holds locks: it must answer at once and must not
-/// call the store.
+/// Observes the contents of the store and reports what other nodes hold. The store calls these methods while it holds
+/// locks, so they must return immediately and must not call back into the store.
 pub trait Watcher: Send + Sync {
-    /// Look-ups see this entry; perhaps they did before.
+    /// Called when an entry is visible to lookups. The same entry can be reported more than once.
     fn stored(&self, entry: &Entry);
-    /// They see it no more.
+    /// Called when an entry is no longer visible to lookups.
     fn removed(&self, key: &KeyHash);
-    /// Nobody else has anything.
+    /// Returns whether no other node holds any objects.
     fn is_alone(&self) -> bool;
-    /// Which other nodes have this object.
+    /// Returns whether other nodes hold this object, and whether this node should keep its copy.
     fn copies(&self, key: &KeyHash) -> Copies;
-    /// Does the repository have a newer version of it? Such objects are evicted first.
+    /// Returns whether the repository has a newer version of this file. Superseded objects are evicted first.
     fn is_superseded(&self, entry: &Entry) -> bool;
 }
 
 impl Store {
-    /// Reports all later changes to this watcher. [`Self::tell_all`] reports what is there already.
+    /// Reports all future changes to this watcher. Use [`Self::tell_all`] to report the existing entries.
     pub fn set_watcher(&self, watcher: Arc<dyn Watcher>) {
         let _ = self.0.watcher.set(watcher);
     }
 
-    /// Makes a change visible to look-ups. The caller holds `order`.
+    /// Makes a change visible to lookups. The caller must hold the `order` lock.
     pub(super) fn reveal(&self, change: &Change) {
         self.0.index.announce(change);
         self.0.large.follow(change);
@@ -59,13 +59,13 @@ impl Store {
         }
     }
 
-    /// Counts the entries that became visible. As long as the count stays the same, an entry that was missing is still missing, and nobody has to
-    /// read the disk to know that.
+    /// Returns how many entries have become visible since the start. While the count is unchanged, a missing entry is
+    /// still missing, so callers can skip repeating the lookup.
     pub fn revealed(&self) -> u64 {
         self.0.revealed.load(Ordering::Acquire)
     }
 
-    /// Lets look-ups see an entry that is not yet in the index on disk, with its object if that is at hand.
+    /// Makes an entry visible to lookups before it is written to the index. If `blob` is given, the entry becomes hot.
     pub(super) fn announce(&self, entry: &Arc<Entry>, blob: Option<Blob>) {
         let _order = self.order();
         self.reveal(&Change::Put(entry.clone()));
@@ -75,7 +75,7 @@ impl Store {
         }
     }
 
-    /// Makes a change visible and hands it to the writer.
+    /// Makes a change visible and queues it for the writer thread.
     pub(super) fn change(&self, _order: &MutexGuard<'_, ()>, change: Change) {
         self.reveal(&change);
         if let Some(changes) = &*self.changes() {
@@ -83,7 +83,8 @@ impl Store {
         }
     }
 
-    /// Hands an announced entry to the writer. If it has been replaced or removed meanwhile, its files are deleted here, which blocks.
+    /// Queues an announced entry for the writer thread. If the entry has since been replaced or removed, deletes its
+    /// files instead, which blocks.
     pub(super) fn put_or_delete(&self, entry: &Arc<Entry>) {
         let order = self.order();
         if self.0.index.is_announced(entry) {
@@ -93,21 +94,21 @@ impl Store {
         self.0.delete(&Superfluous { entries: vec![(entry.object, entry.key)], objects: vec![entry.object] });
     }
 
-    /// Changes that could not be written for long are forgotten: what they are about is found by a scan after the next start.
+    /// Discards changes that could not be written. The scan after the next start recovers the affected objects.
     pub(super) fn give_up(&self, changes: &[Change]) {
         self.0.scanning.store(true, Ordering::Relaxed);
         self.0.index.forget_pending(changes);
     }
 
-    /// Waits until the writer has caught up. For callers with many changes. Blocks; a caller that holds a lock which the writer needs would wait
-    /// for ever.
+    /// Blocks until the writer thread has caught up, to throttle bulk operations. Calling this while holding a lock
+    /// that the writer needs would deadlock.
     pub(super) fn wait_for_writer(&self) {
         while self.0.index.pending_len() >= PENDING_MAX && self.changes().is_some() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Waits until all that look-ups see is on disk. Blocks; gives up after two seconds.
+    /// Blocks until all visible entries are in the on-disk index, for at most two seconds.
     pub(super) fn settle(&self) {
         for _ in 0..400 {
             if !self.0.index.awaits_entries() {
@@ -121,7 +122,7 @@ impl Store {
         self.0.order.lock()
     }
 
-    /// Held while an object gets its name, and while superfluous ones lose theirs.
+    /// Takes the lock that prevents an object from being published and deleted at the same time.
     pub(super) fn naming(&self) -> MutexGuard<'_, ()> {
         self.0.naming.lock()
     }
@@ -132,16 +133,16 @@ impl Store {
 }
 
 impl Inner {
-    /// Writes changes to the index and deletes what they make superfluous. Until that is done a removal stays announced: a
-    /// scan that finds the files leaves them alone.
+    /// Writes changes to the index and deletes the files that are no longer needed. A removal stays pending until its
+    /// files are deleted, so that a concurrent scan does not add them back.
     pub(super) fn commit(&self, batch: &[Change]) -> Result<(), Fault> {
         self.delete(&self.index.commit(batch)?);
         self.index.forget_pending(batch);
         Ok(())
     }
 
-    /// Deletes files unless they are needed again. It holds the lock for a few files at a time, because a download that is being published waits
-    /// for it.
+    /// Deletes files unless they have come back into use. The `naming` lock is held for only a few files at a time,
+    /// because publishing a download needs the same lock.
     pub(super) fn delete(&self, superfluous: &Superfluous) {
         for entries in superfluous.entries.chunks(DELETED_AT_ONCE) {
             let _naming = self.naming.lock();

@@ -1,4 +1,5 @@
-//! Syncs published objects, on one thread, behind the downloads. Nobody waits for it: when too many have gathered, the next ones are not synced.
+//! Syncs published objects to disk on a background thread. Downloads never wait for this thread: when its queue is
+//! full, further objects are not synced.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,16 +9,16 @@ use std::sync::mpsc::Receiver;
 use super::{Entry, Growing, files};
 use crate::fault::Fault;
 
-/// Objects that wait for the disk; each holds a file open.
+/// Maximum number of objects waiting to be synced. Each holds an open file.
 pub(super) const WAITING_MAX: usize = 1024;
 
-/// Objects synced together: their folders are synced once.
+/// Maximum number of objects in a batch. Each directory is synced once per batch.
 const BATCH_MAX: usize = 256;
 
-/// An object that look-ups see already.
+/// An object that is already visible to lookups but has not been synced.
 pub(super) type Published = (Arc<Growing>, Arc<Entry>);
 
-/// Until the sender is gone.
+/// Syncs queued objects until the sender is dropped.
 pub(super) fn run(queue: &Receiver<Published>) {
     while let Ok(first) = queue.recv() {
         let mut folders: BTreeMap<PathBuf, Vec<Published>> = BTreeMap::new();
@@ -39,7 +40,7 @@ pub(super) fn run(queue: &Receiver<Published>) {
     }
 }
 
-/// After a failed sync the data may be lost, even if a later sync succeeds.
+/// Removes an object whose sync failed. Its data may be lost even if a later sync succeeds.
 fn drop_unsynced(growing: &Growing, entry: &Arc<Entry>, fault: &Fault) {
     tracing::warn!(url = %entry.url, %fault, "dropped");
     growing.store().remove_entry(entry);

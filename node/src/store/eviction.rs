@@ -1,10 +1,13 @@
-//! Which object is evicted first.
+//! The eviction policy.
 //!
-//! Superseded versions go first, then objects that another node has too, so that the nodes together hold more than one of them. Among equals it
-//! is hyperbolic caching (Blankstein, Sen, Freedman, USENIX ATC 2017): the value of an object is its number of uses per time and byte. That value
-//! changes with time, so no queue can hold it. Instead the store draws a random sample and evicts its least valuable objects, as Redis does. The
-//! index is ordered by hashes, so a walk from a random place is a random sample, and no table of all objects is kept in memory. Some of the largest are
-//! always compared with the sample (`store/large.rs`).
+//! Superseded versions are evicted first, followed by objects that another node also holds, so that the site as a whole
+//! caches more than a single node can. Within a tier, the policy is hyperbolic caching (Blankstein, Sen, Freedman,
+//! USENIX ATC 2017): an object's value is its number of uses divided by its age and size.
+//!
+//! That value changes over time, so it cannot be kept in a priority queue. Like Redis, the store instead draws a random
+//! sample and evicts its least valuable objects. The index is ordered by hash, so a walk from a random key yields a
+//! random sample without an in-memory table of all objects. A few large objects are always added to the sample
+//! (`store/large.rs`).
 
 use std::cmp::Ordering;
 
@@ -12,12 +15,12 @@ use crate::family::Class;
 use crate::os::clock::Timestamp;
 use crate::os::disk::Space;
 
-/// How much is used, and how much may be.
+/// A snapshot of the cache's disk usage and limits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
-    /// Bytes of objects and of interrupted downloads: they can be evicted.
+    /// Bytes that can be evicted: objects and interrupted downloads.
     pub(super) stored: u64,
-    /// Bytes of downloads in progress and of repositories' lists: they cannot.
+    /// Bytes that cannot be evicted: downloads in progress and package indexes.
     pub(super) unmovable: u64,
     pub(super) limit: u64,
     pub(super) space: Space,
@@ -29,7 +32,7 @@ impl Room {
         self.limit.saturating_sub(self.unmovable).min(self.most_on_disk())
     }
 
-    /// The same were there no limit but that of the disk.
+    /// Returns the size of the largest download that fits on the disk after eviction, ignoring the configured limit.
     pub(super) fn most_on_disk(&self) -> u64 {
         (self.space.free + self.stored).saturating_sub(self.space.reserve())
     }
@@ -41,16 +44,17 @@ impl Room {
         over.max(short)
     }
 
-    /// The same, where up to `evicted` bytes have gone since `before`: they count as free, also where the file system frees them later.
+    /// Counts up to `evicted` bytes removed since `before` as free space, because some file systems report freed space
+    /// only after a delay.
     pub(super) fn reckoned(self, before: &Self, evicted: u64) -> Self {
-        // An object with another name is still there.
+        // Evicting one key frees nothing if another key still refers to the object.
         let gone = before.stored.saturating_sub(self.stored).min(evicted);
         let free = self.space.free.max(before.space.free.saturating_add(gone));
         Self { space: Space { free, ..self.space }, ..self }
     }
 }
 
-/// The facts about a candidate.
+/// The properties of an object that determine its eviction order.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Candidate {
     pub(super) class: Class,
@@ -59,25 +63,25 @@ pub(super) struct Candidate {
     pub(super) stored_at: Timestamp,
     pub(super) used_at: Timestamp,
     pub(super) copies: Copies,
-    /// Its repository has something else in its place.
+    /// Whether the repository has replaced this file with a newer version.
     pub(super) is_superseded: bool,
 }
 
-/// The other nodes that have an object, were this one to have it.
+/// Whether other nodes hold an object, assuming that this node holds it too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Copies {
-    /// Another node has it, too, and that one is to keep it.
+    /// Another node also holds the object and is responsible for keeping it.
     Spare,
-    /// Other nodes have it, too; this one is to keep it.
+    /// Other nodes also hold the object, but this node is responsible for keeping it.
     Duplicate,
-    /// Nobody else.
+    /// No other node holds the object.
     Sole,
 }
 
 /// Objects of an earlier tier are evicted first, whatever their value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tier {
-    /// Hardly anybody will ask for it again.
+    /// The object has a newer version and is unlikely to be requested again.
     Superseded,
     Kept(Copies),
 }
@@ -90,14 +94,16 @@ impl Candidate {
     pub(super) fn tier(&self) -> Tier {
         match (self.is_superseded, self.class) {
             (true, _) => Tier::Superseded,
-            // Metadata is small, asked for by everybody, and a package is of little use without it.
+            // Metadata is evicted last: it is small, every client requests it, and packages are of little use without
+            // it.
             (_, Class::MutableMetadata | Class::ImmutableMetadata) => Tier::LAST,
             _ => Tier::Kept(self.copies),
         }
     }
 }
 
-/// The first tier of a sample, none later than `last`, and the worse half of it, the least worthy first.
+/// Returns the earliest tier in the sample, up to `last`, and the less valuable half of that tier in ascending order of
+/// value.
 pub(super) fn least<T>(sample: impl IntoIterator<Item = (Candidate, T)>, last: Tier, now: Timestamp) -> (Tier, Vec<T>) {
     let judged = sample.into_iter().map(|(it, entry)| (it.tier(), Worth(worth(&it, now)), entry));
     let mut sample: Vec<_> = judged.filter(|(tier, ..)| *tier <= last).collect();
@@ -108,7 +114,7 @@ pub(super) fn least<T>(sample: impl IntoIterator<Item = (Candidate, T)>, last: T
     (first, sample.into_iter().map(|(.., entry)| entry).collect())
 }
 
-/// A worth that can be sorted by.
+/// An object's value, with a total order for sorting.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Worth(f64);
 
@@ -126,7 +132,7 @@ impl Ord for Worth {
     }
 }
 
-/// Uses per second and byte, weighted by class. Larger is worthier.
+/// Returns an object's value: uses per second and byte, weighted by class. Lower values are evicted first.
 fn worth(candidate: &Candidate, now: Timestamp) -> f64 {
     let weight = match candidate.class {
         Class::MutableMetadata | Class::ImmutableMetadata => 8.0,
@@ -135,7 +141,7 @@ fn worth(candidate: &Candidate, now: Timestamp) -> f64 {
     };
     let age = now.since(candidate.stored_at).as_secs_f64() + 1.0;
     let idle = now.since(candidate.used_at).as_secs_f64() + 1.0;
-    // The time since the last use counts as well, so that what was popular long ago goes at last.
+    // Idle time also lowers the value, so that objects that were popular long ago are eventually evicted.
     weight * candidate.uses.max(1) as f64 / (age.max(1.0) * idle.sqrt() * candidate.size.max(4096) as f64)
 }
 
@@ -151,7 +157,7 @@ mod tests {
         assert_eq!((room.surplus(0), room.surplus(100), room.surplus(150)), (0, 0, 50), "the limit");
         let room = Room { limit: 5000, ..room };
         assert_eq!((room.surplus(250), room.surplus(251), room.most()), (0, 1, 450), "a twentieth stays free");
-        // Others have filled the disk: the reserve is made free again, and no more is possible than that.
+        // Other programs have filled the disk. Eviction can at best restore the reserve, so no download fits.
         let room = Room { space: Space { total: 1000, free: 0 }, stored: 30, ..room };
         assert_eq!((room.surplus(0), room.most()), (50, 0));
         assert_eq!(Room { limit: 100, ..room }.most(), 0);
@@ -208,8 +214,8 @@ mod tests {
         assert_eq!(of(Class::MutableMetadata, Copies::Spare, false), order[3]);
     }
 
-    /// Weeks of a small site: packages, the first of which are wanted most, and now and then an image, which takes a twentieth of the room and
-    /// which nobody wants again. Which part of the requests for packages is answered from the store?
+    /// Simulates several weeks of a small site and returns the hit ratio for packages. Packages with low numbers are
+    /// the most popular. Occasionally a client pulls an image that takes 5% of the cache and is never requested again.
     fn hits_of_packages(large_sample: usize) -> f64 {
         const ROOM: u64 = 20_000_000_000;
         let mut state = 1_u64;
@@ -217,7 +223,7 @@ mod tests {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) % below
         };
-        // By hashes, as the index has them.
+        // The map is ordered by hash, like the index.
         let (mut stored, mut large) = (BTreeMap::<u64, Candidate>::new(), BTreeSet::new());
         let (mut used, mut hits, mut requests) = (0, 0, 0);
         for minute in 0..60_000_u64 {

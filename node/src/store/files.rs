@@ -1,12 +1,12 @@
-//! The layout of `cache_dir`, and file operations that a crash cannot tear.
+//! The layout of `cache_dir`, and crash-safe file operations.
 //!
 //! ```text
-//! objects/ab/<blake3>              a content, never changed
-//! objects/ab/<blake3>.groups       the chaining values of its 64 KiB groups (contents of more than one)
-//! objects/ab/<blake3>.<key>.entry  what the index knows of a key that names it
-//! partial/<key>                    a download in progress, or broken off
-//! partial/<key>.journal            what is there of it
-//! partial/<number>.new             a small file just being written, to replace another
+//! objects/ab/<blake3>              immutable content
+//! objects/ab/<blake3>.groups       chaining values of the 64 KiB groups, if there is more than one
+//! objects/ab/<blake3>.<key>.entry  copy of the index entry for a key that refers to the object
+//! partial/<key>                    download that is in progress or was interrupted
+//! partial/<key>.journal            ranges of the download that have been received
+//! partial/<number>.new             temporary file that will replace another file
 //! index.redb  lock  clean  format  scrub
 //! ```
 
@@ -31,7 +31,7 @@ use crate::os::clock::Timestamp;
 /// Bumped when the layout changes in a way that older or newer programs cannot read.
 const FORMAT: &str = "imirror cache 1\n";
 
-/// Files that wait to replace others end so.
+/// File extension of temporary files that will replace other files.
 pub(super) const NEW: &str = "new";
 
 #[derive(Debug, Clone)]
@@ -40,7 +40,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Makes the folders; sets a cache of another format aside.
+    /// Creates the cache directories. An existing cache in a different format is moved aside.
     pub(super) fn create(root: &Path) -> Result<Self, Fault> {
         let files = Self { root: root.to_owned() };
         make_dir(root)?;
@@ -63,7 +63,8 @@ impl Files {
         Ok(files)
     }
 
-    /// Can files be made here? That there is no room for what is in them is no reason not to serve.
+    /// Checks that files can be created in the cache directory. A full disk is not an error, because cached objects can
+    /// still be served.
     pub(super) fn check_writable(&self) -> io::Result<()> {
         let probe = self.path("partial").join("probe");
         options().write(true).create(true).open(&probe).and_then(|_| fs::remove_file(&probe)).or_else(|e| {
@@ -74,7 +75,7 @@ impl Files {
         })
     }
 
-    /// Is the folder for downloads there, and not read-only? Waits for no disk.
+    /// Returns whether the download directory exists and is writable. Does not wait for the disk.
     pub(super) fn takes_downloads(&self) -> bool {
         rustix::fs::access(self.path("partial"), Access::WRITE_OK).is_ok()
     }
@@ -100,7 +101,7 @@ impl Files {
         self.object(object).with_extension(format!("{key:?}.entry"))
     }
 
-    /// The keys whose entries lie beside an object.
+    /// Returns the keys that have an entry file next to the object.
     pub(super) fn keys(&self, object: &ObjectId) -> io::Result<Vec<KeyHash>> {
         let path = self.object(object);
         let (Some(folder), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
@@ -125,14 +126,14 @@ impl Files {
         folder.filter_map(|file| KeyHash::from_hex(file.file_name().to_str()?.strip_suffix(".journal")?))
     }
 
-    /// A path that nobody else uses, for a file that is to get another name.
+    /// Returns a unique path for a temporary file.
     pub(super) fn unnamed(&self) -> PathBuf {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         self.path("partial").join(format!("{number}.{NEW}"))
     }
 
-    /// Writes what is to replace a file. What a crash leaves of it is swept away at the next start.
+    /// Writes a temporary file that will replace another file. If a crash leaves it behind, the next start deletes it.
     pub(super) fn write_new(&self, bytes: &[u8]) -> io::Result<NewFile> {
         let file = NewFile { new: self.unnamed() };
         let mut opened = options().write(true).create(true).truncate(true).open(&file.new)?;
@@ -140,18 +141,19 @@ impl Files {
         Ok(file)
     }
 
-    /// Replaces a file as a whole, whoever else does it in the same moment.
+    /// Replaces a file atomically. Concurrent calls for the same path are safe.
     pub(super) fn write_whole(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.write_new(bytes)?.replace(path)
     }
 
-    /// A copy of an entry, to lie beside its object, so that a lost index can be rebuilt.
+    /// Writes a copy of an entry to a temporary file. The copy is stored next to its object so that a lost index can be
+    /// rebuilt.
     pub(super) fn write_new_entry(&self, entry: &Entry) -> io::Result<NewFile> {
         let bytes = postcard::to_allocvec(&EntryOnDisk::from(entry)).map_err(io::Error::other)?;
         self.write_new(&sealed(&bytes))
     }
 
-    /// Calls `each` with the path of every copy of an entry; says how many there are.
+    /// Calls `each` with the path of every entry file, and returns the number of entry files.
     pub(super) fn scan(&self, each: impl Fn(&Path)) -> io::Result<u64> {
         let entries = Cell::new(0);
         self.each_folder(|folder| {
@@ -167,7 +169,7 @@ impl Files {
         Ok(entries.get())
     }
 
-    /// Goes through the folders of objects. One that cannot be read keeps nobody from the others; the last error is told at the end.
+    /// Calls `each` for every object directory, continuing after errors. Returns the last error.
     fn each_folder(&self, each: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
         let mut outcome = Ok(());
         for first in 0..=255u8 {
@@ -177,8 +179,8 @@ impl Files {
         outcome
     }
 
-    /// Removes objects that no entry lies beside and that nothing needs: a kill came between the removal of both. `lock` is
-    /// held only for folders where there seem to be some.
+    /// Removes unneeded objects that have no entry file. They remain when the process is killed between deleting an
+    /// entry and deleting its object. `lock` is taken only for directories that appear to contain orphans.
     pub(super) fn remove_orphans<G>(
         &self,
         lock: impl Fn() -> G,
@@ -188,7 +190,7 @@ impl Files {
             if orphans(folder)?.is_empty() {
                 return Ok(());
             }
-            // An entry may have come while the folder was read: only what is seen now counts.
+            // An entry may have been added during the first listing, so list the directory again under the lock.
             let _locked = lock();
             let object = |path: &Path| ObjectId::from_hex(path.file_stem()?.to_str()?);
             let is_orphan = |path: &&PathBuf| !object(path).is_some_and(|object| is_needed(&object));
@@ -196,10 +198,10 @@ impl Files {
         })
     }
 
-    /// The entry of which this is the copy, if it is whole and lies beside an object that has the right length.
+    /// Reads an entry file. Returns `None` unless the file is intact and its object exists with the expected size.
     ///
     /// # Errors
-    /// Nobody knows: it cannot be read at this moment.
+    /// Fails if the file cannot be read at the moment, in which case the entry may still be valid.
     pub(super) fn read_entry(&self, path: &Path, now: Timestamp) -> io::Result<Option<Entry>> {
         let read = || {
             let bytes = fs::read(path)?;
@@ -211,7 +213,7 @@ impl Files {
         read().or_else(|error| if is_lost(&error) { Ok(None) } else { Err(error) })
     }
 
-    /// Renames what cannot be used, once; an older one set aside before is removed.
+    /// Renames unusable files or directories to `NAME.unusable`, replacing any that were moved aside earlier.
     pub(super) fn set_aside(&self, names: &[&str]) -> Result<(), Fault> {
         for name in names {
             let (from, to) = (self.path(name), self.path(&format!("{name}.unusable")));
@@ -226,12 +228,12 @@ impl Files {
     }
 }
 
-/// Objects and their lists in a folder that no entry names.
+/// Returns the objects and `.groups` files in a directory that have no entry file.
 fn orphans(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(folder)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
     let (entries, others): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "entry"));
-    // `<blake3>.<key>.entry`
+    // Entry files are named `<blake3>.<key>.entry`.
     let named: HashSet<_> = entries.iter().filter_map(|path| Path::new(path.file_stem()?).file_stem()).collect();
     let is_ours = |path: &PathBuf| path.extension().is_none_or(|extension| extension == "groups");
     Ok(others
@@ -240,32 +242,33 @@ fn orphans(folder: &Path) -> io::Result<Vec<PathBuf>> {
         .collect())
 }
 
-/// Does this error say that the very file is damaged or gone? Others speak of the machine: the file may be whole.
+/// Returns whether the error means that this particular file is damaged or missing. Other errors indicate a system
+/// problem, and the file may be intact.
 pub(super) fn is_lost(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
-    // Those that are not the system's are our own: it is too short, or no plain file.
+    // An error without an errno means that the file is too short or is not a regular file.
     let damaged = [Errno::NOENT, Errno::IO, Errno::NODATA, Errno::REMOTEIO, Errno::BADMSG, Errno::UCLEAN, Errno::LOOP];
     errno.is_none_or(|errno| damaged.contains(&errno))
 }
 
-/// Appends a check sum.
+/// Appends a checksum.
 pub(super) fn sealed(bytes: &[u8]) -> Vec<u8> {
     [bytes, &blake3::hash(bytes).as_bytes()[..16]].concat()
 }
 
-/// Returns the contents of a sealed file, if it is whole.
+/// Strips the checksum that `sealed` appended. Returns `None` if the checksum does not match.
 pub(super) fn unsealed(bytes: &[u8]) -> Option<&[u8]> {
     let (content, sum) = bytes.split_at_checked(bytes.len().checked_sub(16)?)?;
     (&blake3::hash(content).as_bytes()[..16] == sum).then_some(content)
 }
 
-/// A whole file that waits to take the place of another.
+/// A fully written temporary file that is ready to replace another file.
 pub(super) struct NewFile {
     new: PathBuf,
 }
 
 impl NewFile {
-    /// Readers see the old file or this one.
+    /// Atomically replaces `path`: readers see either the old file or the new one.
     pub(super) fn replace(self, path: &Path) -> io::Result<()> {
         fs::rename(&self.new, path).inspect_err(|_| self.remove())
     }
@@ -275,7 +278,7 @@ impl NewFile {
     }
 }
 
-/// Opens a plain file for reading, never through a symbolic link that somebody has planted.
+/// Opens a regular file for reading. Refuses to follow a symbolic link, which an attacker could have planted.
 pub(super) fn open_plain(path: &Path) -> io::Result<File> {
     let file = options().read(true).open(path).inspect(without_access_times)?;
     match file.metadata()?.is_file() {
@@ -284,10 +287,10 @@ pub(super) fn open_plain(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Threads that delete files at the same time.
+/// Number of threads that delete files in parallel.
 const REMOVERS: usize = 8;
 
-/// Deletes files that may be there, several at the same time: each deletion waits for the disk.
+/// Deletes files, ignoring errors. Deletions run in parallel because each one waits for the disk.
 pub(super) fn remove_all(paths: &[PathBuf]) {
     let remove = |paths: &[PathBuf]| paths.iter().for_each(|path| drop(fs::remove_file(path)));
     let mut parts = paths.chunks(paths.len().div_ceil(REMOVERS).max(1));
@@ -302,27 +305,28 @@ pub(super) fn remove_all(paths: &[PathBuf]) {
     });
 }
 
-/// Makes renames into this folder durable.
+/// Makes renames into this directory durable.
 pub(super) fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// A file that was not there before, for reading and writing.
+/// Creates a file for reading and writing. Fails if the file already exists.
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
     options().read(true).write(true).create_new(true).open(path).inspect(without_access_times)
 }
 
-/// A file that is there, for reading and writing.
+/// Opens an existing file for reading and writing.
 pub(super) fn open_for_writing(path: &Path) -> io::Result<File> {
     options().read(true).write(true).open(path).inspect(without_access_times)
 }
 
-/// They would be written with every answer. Only the owner of a file may do without them: some file systems give it to another.
+/// Disables access time updates, which would cause a disk write for every response. Errors are ignored, because only a
+/// file's owner can set `O_NOATIME` and some file systems assign a different owner.
 fn without_access_times(file: &File) {
     let _ = rustix::fs::fcntl_getfl(file).and_then(|flags| rustix::fs::fcntl_setfl(file, flags | OFlags::NOATIME));
 }
 
-/// For this user alone, and never through a symbolic link.
+/// Returns open options that create files with mode 0600 and do not follow symbolic links.
 pub(super) fn options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600).custom_flags(i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or(0));

@@ -1,14 +1,15 @@
-//! A Bloom filter in memory (Bloom, CACM 1970) of the keys in the index. Most keys that a miss looks up are not there, and without the filter
-//! each look-up would read the disk. One hash is enough, because keys are hashes.
+//! An in-memory Bloom filter (Bloom, CACM 1970) of the keys in the index. Most keys that a cache miss looks up are
+//! absent, and without the filter each of those lookups would read the disk. Keys are already hashes, so a single hash
+//! function is enough.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::content::KeyHash;
 
-/// 2 MiB of bits: with a million keys one look in sixteen goes to the disk in vain.
+/// The filter takes 2 MiB. With a million keys, its false positive rate is about one in sixteen.
 const BITS: usize = 1 << 24;
 
-/// See the module head. Nothing is ever taken out of it.
+/// A Bloom filter of the keys in the index. Keys are never removed.
 #[derive(Debug)]
 pub(super) struct Filter {
     words: Box<[AtomicU64]>,
@@ -16,7 +17,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Without a key; `is_complete` says whether that is all there are.
+    /// Creates an empty filter. Set `is_complete` if the index is empty too.
     pub(super) fn new(is_complete: bool) -> Self {
         let words = (0..BITS / 64).map(|_| AtomicU64::new(0)).collect();
         Self { words, is_complete: is_complete.into() }
@@ -29,17 +30,17 @@ impl Filter {
         }
     }
 
-    /// All keys that were there before the first was added have been added, too.
+    /// Records that all keys in the index have been added, which enables `lacks`.
     pub(super) fn complete(&self) {
         self.is_complete.store(true, Ordering::Release);
     }
 
-    /// There may be keys again that have not been added.
+    /// Records that the index may again contain keys that have not been added.
     pub(super) fn reopen(&self) {
         self.is_complete.store(false, Ordering::Release);
     }
 
-    /// Certainly not there. False says nothing.
+    /// Returns true if the key is definitely absent. If this returns false, the key may or may not be present.
     pub(super) fn lacks(&self, key: &KeyHash) -> bool {
         let (word, bit) = self.place(key);
         self.is_complete.load(Ordering::Acquire) && word.load(Ordering::Acquire) & bit == 0

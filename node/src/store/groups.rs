@@ -1,14 +1,15 @@
-//! The flat list of BLAKE3 chaining values of an object's 64 KiB groups (half the bytes of a tree, the
-//! fastest check, and any group can be checked alone). The groups may be hashed in any order.
+//! The flat list of BLAKE3 chaining values for an object's 64 KiB groups. A flat list is half the size of a tree, is
+//! the fastest to verify, and lets each group be verified independently. Groups can be hashed in any order.
 
 use blake3::hazmat::{ChainingValue, HasherExt, Mode, merge_subtrees_non_root, merge_subtrees_root};
 
 use super::ObjectId;
 
-/// Bytes of a group: a power of two chunks of 1 KiB.
+/// Group size in bytes. It must be a power-of-two multiple of BLAKE3's 1 KiB chunk size.
 pub(super) const GROUP: u64 = imirror_protocol::transfer::GROUP;
 
-/// How many groups a content of this length has. One group or less has no list: its hash is the object's name.
+/// Returns the number of groups in `len` bytes. An object of at most one group has no list and is verified by its plain
+/// hash.
 pub(super) fn count(len: u64) -> u64 {
     len.div_ceil(GROUP)
 }
@@ -18,7 +19,7 @@ pub(super) fn chaining_value(index: u64, bytes: &[u8]) -> ChainingValue {
     chaining_value_of(index, [bytes])
 }
 
-/// The same where the group lies in several parts.
+/// Returns the chaining value of a group that is split across several buffers.
 pub(super) fn chaining_value_of<'a>(index: u64, parts: impl IntoIterator<Item = &'a [u8]>) -> ChainingValue {
     let mut hasher = blake3::Hasher::new();
     hasher.set_input_offset(index * GROUP);
@@ -28,7 +29,7 @@ pub(super) fn chaining_value_of<'a>(index: u64, parts: impl IntoIterator<Item = 
     hasher.finalize_non_root()
 }
 
-/// The object's name from the list of all its groups' values; at least two groups.
+/// Computes an object's hash from the chaining values of all its groups. Returns `None` for fewer than two groups.
 pub(super) fn root(values: &[ChainingValue]) -> Option<ObjectId> {
     (values.len() >= 2).then(|| {
         let (left, right) = values.split_at(left_len(values.len()));
@@ -36,7 +37,8 @@ pub(super) fn root(values: &[ChainingValue]) -> Option<ObjectId> {
     })
 }
 
-/// The list of an object that is not (yet) here: tells right groups from wrong ones, whoever sends them.
+/// The verified chaining values of an object that has not been downloaded yet. They allow each group to be verified on
+/// arrival, whatever its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupList {
     object: ObjectId,
@@ -45,8 +47,9 @@ pub struct GroupList {
 }
 
 impl GroupList {
-    /// Checks the list against the object's name; `None` when it is not the list of such an object. An object of one group or less
-    /// has an empty list. The size is proven but for the length of the last group, which is proven by that group.
+    /// Verifies the list against the object's hash and returns `None` on a mismatch. An object of at most one group has
+    /// an empty list. This also verifies `size`, except for the length of the last group, which is verified together
+    /// with that group.
     pub fn new(object: ObjectId, size: u64, values: Vec<ChainingValue>) -> Option<Self> {
         let right = match count(size) {
             0 => values.is_empty() && object.0 == *blake3::hash(&[]).as_bytes(),
@@ -56,7 +59,7 @@ impl GroupList {
         right.then_some(Self { object, size, values })
     }
 
-    /// How many values the list of an object of `size` bytes has.
+    /// Returns the number of values in the list for an object of `size` bytes.
     pub fn len_of(size: u64) -> u64 {
         if size > GROUP { count(size) } else { 0 }
     }
@@ -70,7 +73,7 @@ impl GroupList {
         self.size
     }
 
-    /// Are these the bytes of the group with this index, all of them?
+    /// Returns whether `bytes` is the complete and correct content of the group at `index`.
     pub fn is_right(&self, index: u64, bytes: &[u8]) -> bool {
         let Some(length) = index.checked_mul(GROUP).and_then(|start| self.size.checked_sub(start)) else {
             return false;

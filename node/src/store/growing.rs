@@ -1,5 +1,5 @@
-//! A download's file. Several writers fill disjoint ranges, any number of readers follow, and in the end it becomes an object. An interrupted
-//! download is resumed after a restart.
+//! The file of a download in progress. Several writers can fill disjoint ranges while any number of readers follow. The
+//! completed file becomes an object. An interrupted download can be resumed after a restart.
 
 mod journal;
 mod landing;
@@ -29,46 +29,48 @@ use crate::os::clock::Timestamp;
 use crate::os::mapping::Mapping;
 use crate::rules::Version;
 
-/// Most bytes in one write. The kernel stores them in folios of up to this size; larger folios cost less, at the write and whenever they are
-/// sent. But a virtual machine may first have to get such large pieces of memory from its host.
+/// Maximum number of bytes in one write. The kernel stores the data in folios of up to this size, and larger folios are
+/// cheaper to write and to send. The size is limited because a virtual machine may first have to obtain large blocks of
+/// memory from its host.
 pub const WRITE_MAX: usize = 256 * 1024;
 
-/// Room for a download of unknown length is made up to the next power of two, and from this on to the next multiple of it.
+/// Disk space reserved for a download of unknown length grows in powers of two up to this size, and then in multiples
+/// of this size.
 const CLAIM_STEP: u64 = 8 * 1024 * 1024;
 
-/// See the module head.
+/// A partially downloaded object that can be read while it is being written.
 pub struct Growing {
     store: Store,
     plan: Plan,
     file: LateFile,
     present: Mutex<Ranges>,
-    /// Held while bytes are written, so that of two writers with the same bytes only the first writes. It says why none can be written: the
-    /// download has ended, or the disk takes nothing of it.
+    /// Held during a write, so that only the first of two writers with the same range writes it. Contains an error if
+    /// the download has ended or the store has refused it.
     writable: Mutex<Result<(), Fault>>,
-    /// End of what is there from the start on.
+    /// End of the contiguous data that starts at offset 0.
     front: AtomicU64,
     journalled: AtomicU64,
-    /// When the last record was begun, or the download, in milliseconds since 1970.
+    /// When the last journal update began, or else the download itself, in milliseconds since the Unix epoch.
     journalled_at: AtomicU64,
-    /// Bytes that count as used for it.
+    /// Bytes reserved for this download, which count towards the cache size.
     claimed: AtomicU64,
     hashing: Mutex<Hashing>,
     sealed: Mutex<Option<(ObjectId, u64)>>,
     ended: AtomicBool,
-    /// When upstream said that this is its version.
+    /// When upstream confirmed that this version is current.
     confirmed_at: Timestamp,
-    /// Dropped last: then the file on disk counts as an interrupted download.
+    /// Must be dropped last. From then on, the file on disk counts as an interrupted download.
     _in_hand: InHand,
 }
 
 impl Growing {
-    /// Begins one. Its file is made when there is a second piece.
+    /// Starts a download. The file is not created until the second piece arrives.
     pub(super) fn begin(store: &Store, plan: Plan) -> Arc<Self> {
         let in_hand = store.take_in_hand(plan.key);
         Self::new(store, plan, LateFile::default(), Ranges::default(), in_hand)
     }
 
-    /// One of which the disk takes nothing: whoever writes to it learns why.
+    /// Creates a download that stores nothing. Every write fails with `why`.
     pub(super) fn refused(store: &Store, plan: Plan, why: Fault) -> Arc<Self> {
         let growing = Self::begin(store, plan);
         *growing.writable.lock() = Err(why);
@@ -77,20 +79,21 @@ impl Growing {
         growing
     }
 
-    /// Makes the file now if the disk may have trouble. The caller can then pass the answer on unstored. Blocks in that case.
+    /// Creates the file immediately if the disk may be failing, so that the caller can still forward the response
+    /// uncached. Blocks in that case.
     pub(super) fn try_disk(&self) -> Result<(), Fault> {
         let is_in_doubt = self.store.degraded().is_some() || !self.store.files().takes_downloads();
         if is_in_doubt { self.made().map(drop) } else { Ok(()) }
     }
 
-    /// The file. Blocks while it is made.
+    /// Returns the file, creating it if necessary. Blocks while the file is being created.
     fn made(&self) -> Result<&Made, Fault> {
         let made = self.store.with_room(|| self.file.get_or_make(|first| self.make(first)));
         made.map_err(|e| Fault::disk(self.store.files().partial(&self.plan.key).display(), &e))
             .inspect_err(|fault| self.store.note(Some(fault)))
     }
 
-    /// Makes the file, of its final length if that is known, with the first piece in it.
+    /// Creates the file, at its final length if that is known, and writes the first piece.
     fn make(&self, first: &[u8]) -> std::io::Result<Made> {
         let (file, total) = (self.create()?, self.plan.total);
         if let Some(total) = total {
@@ -99,7 +102,7 @@ impl Growing {
         let made = Made::new(file, total)?;
         // A file that is complete already needs no reservation.
         let reserved = match total.filter(|total| *total > first.len() as u64) {
-            // The evictor is still making room for it.
+            // Skip preallocation while the eviction thread is still freeing the space.
             Some(total)
                 if self.store.room().is_ok_and(|room| room.space.free < total && room.most_on_disk() >= total) =>
             {
@@ -117,12 +120,13 @@ impl Growing {
         Ok(made)
     }
 
-    /// A new file under the key's name. An older one may still have readers, so it is unlinked and never truncated.
+    /// Creates a new partial file for the key. An older file may still have readers, so it is unlinked rather than
+    /// truncated.
     fn create(&self) -> std::io::Result<File> {
         let (files, key) = (self.store.files(), &self.plan.key);
         let mut partials = self.store.partials();
         if self.ended.load(Ordering::Relaxed) {
-            // Nobody is to find it.
+            // The download has ended, so use an unlinked file that cannot be resumed or published.
             let path = files.unnamed();
             let file = files::create_new(&path)?;
             fs::remove_file(path)?;
@@ -135,7 +139,7 @@ impl Growing {
                 created => return created,
             }
         }
-        // As long as it is open, to take its name away costs nothing; others wait for that.
+        // Unlinking an open file is fast, which matters because other threads are waiting for the `partials` lock.
         let _old = files::open_plain(&path);
         for old in [&path, &journal] {
             match fs::remove_file(old) {
@@ -177,7 +181,7 @@ impl Growing {
         self.plan.total
     }
 
-    /// The version that comes.
+    /// Returns the version that is being downloaded.
     pub fn version(&self) -> Version<'_> {
         let digest = self.plan.digest.as_ref().filter(|digest| digest.is_exact());
         Version { fields: &self.plan.head.fields, total: self.plan.total, digest }
@@ -187,8 +191,8 @@ impl Growing {
         self.file.get()?.mapping.as_ref()
     }
 
-    /// Writes bytes and shows them to readers. Bytes that are there already are kept, because they may have been hashed and read. Returns whether
-    /// all of it was new. Blocks.
+    /// Writes bytes and makes them visible to readers. Existing bytes are never overwritten, because they may already
+    /// have been hashed and served. Returns whether all of the bytes were new. Blocks.
     pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<bool, Fault> {
         let (end, mut written) = (offset.saturating_add(bytes.len() as u64), 0);
         loop {
@@ -202,8 +206,8 @@ impl Growing {
         }
     }
 
-    /// The same for bytes in several buffers, [`WRITE_MAX`] at most. The first piece of a download stays in memory until the next one comes, so
-    /// that no client waits for the disk.
+    /// Like `write_at`, but for up to [`WRITE_MAX`] bytes in several buffers. The first piece of a download stays in
+    /// memory until the next piece arrives, so that clients do not wait for the disk.
     pub fn write_parts_at(&self, offset: u64, parts: &[Bytes]) -> Result<bool, Fault> {
         let range = offset..offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
         let only_writer = self.writer()?;
@@ -222,7 +226,7 @@ impl Growing {
         self.write(offset, &parts).map(|()| true)
     }
 
-    /// Nobody else writes while this is held.
+    /// Takes the exclusive write lock. Fails if the download no longer accepts data.
     fn writer(&self) -> Result<MutexGuard<'_, Result<(), Fault>>, Fault> {
         let writable = self.writable.lock();
         writable.clone().map(|()| writable)
@@ -243,7 +247,7 @@ impl Growing {
         Ok(())
     }
 
-    /// Readers see it.
+    /// Makes a received range visible to readers.
     fn has_come(&self, range: Range<u64>) {
         let mut present = self.present();
         present.insert(range);
@@ -258,7 +262,8 @@ impl Growing {
         }
     }
 
-    /// Claims room up to `end`, in steps of fixed size, so that evictions do not depend on how the bytes arrive. Called by one writer at a time.
+    /// Reserves disk space up to `end`, in fixed steps so that eviction does not depend on how the data is split into
+    /// pieces. Only one writer calls this at a time.
     fn claim(&self, end: u64) -> Result<(), Fault> {
         let claimed = self.claimed.load(Ordering::Relaxed);
         if end > claimed {
@@ -270,7 +275,7 @@ impl Growing {
         Ok(())
     }
 
-    /// End of what is there from `offset` on; `offset` itself when nothing is.
+    /// Returns the end of the contiguous received data at `offset`, or `offset` itself if that byte is missing.
     pub fn present_until(&self, offset: u64) -> u64 {
         let front = self.front.load(Ordering::Acquire);
         if offset < front { front } else { self.present().until(offset) }
@@ -285,13 +290,14 @@ impl Growing {
         self.present().missing(within)
     }
 
-    /// Bytes that are there, without a copy and without waiting for anything. `None`: they have not come, or [`Self::bytes`] has to copy them.
+    /// Returns received bytes without copying or blocking. Returns `None` if they have not arrived or if
+    /// [`Self::bytes`] must copy them from the file.
     pub fn at_hand(&self, range: Range<u64>) -> Option<Bytes> {
         (self.present_until(range.start) >= range.end).then(|| self.file.at_hand(range))?
     }
 
-    /// The same for a caller that reads the bytes itself. Pages of a mapping that are not in memory are left out, because the disk may fail to
-    /// read them.
+    /// Like `at_hand`, but for callers that access the bytes directly. Returns `None` for mapped pages that are not in
+    /// memory, because the disk could fail to read them.
     pub fn in_memory(&self, range: Range<u64>) -> Option<Bytes> {
         let is_in_memory = self.mapping().is_none_or(|mapping| {
             let (start, end) = (usize::try_from(range.start), usize::try_from(range.end));
@@ -300,7 +306,7 @@ impl Growing {
         if is_in_memory { self.at_hand(range) } else { None }
     }
 
-    /// Bytes for a caller that reads them itself; copied from the file if necessary, which blocks.
+    /// Returns received bytes that are safe to access directly. Copies them from the file if necessary, which blocks.
     pub fn bytes(&self, range: Range<u64>) -> Result<Bytes, Fault> {
         if let Some(bytes) = self.in_memory(range.clone()) {
             return Ok(bytes);
@@ -314,7 +320,8 @@ impl Growing {
         Ok(bytes.into())
     }
 
-    /// Forgets what has come, to begin again; says whether that can be done. For when nobody writes or hashes.
+    /// Discards the received data so that the download can restart. Returns false if the download has ended or its
+    /// length is unknown. Must not be called during a write or while hashing.
     pub fn forget_all(&self) -> bool {
         if self.ended.load(Ordering::Relaxed) || self.plan.total.is_none() {
             return false;
@@ -331,7 +338,8 @@ impl Growing {
         &self.store
     }
 
-    /// Another download of the same key may have taken the name since.
+    /// Returns whether the key's partial path still refers to this file. A newer download of the key may have replaced
+    /// it.
     fn has_its_name(&self) -> bool {
         self.file.get().is_some_and(|made| self.is_named(&made.file))
     }
@@ -341,7 +349,7 @@ impl Growing {
         matches!((named, file.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino() && a.dev() == b.dev())
     }
 
-    /// Forgets it. Readers that hold it can go on reading what is there.
+    /// Abandons the download and deletes its files. Existing readers can still read the received data.
     pub fn discard(&self) {
         let _is_made_or_not = self.file.hold_off();
         let mut partials = self.store.partials();
@@ -367,7 +375,8 @@ impl Drop for Growing {
     }
 }
 
-/// Reserves the room of all of it, so that a full disk is known early. A file system without that keeps its sparse file.
+/// Preallocates the whole file so that a full disk is detected early. If the file system does not support
+/// preallocation, the file stays sparse.
 fn reserve(file: &File, total: u64) -> std::io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, total) {
         Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS | rustix::io::Errno::INVAL) => Ok(()),

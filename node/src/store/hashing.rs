@@ -1,5 +1,5 @@
-//! Hashes a content while it comes, from the first byte on: the chaining value of each group, of which its name is made, and the digest that it
-//! has to have.
+//! Hashes a download sequentially as it arrives. Computes the chaining value of each group, from which the object's
+//! hash is derived, and the digest to compare with the expected checksum.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +17,7 @@ use crate::family::Unpacked;
 #[allow(clippy::cast_possible_truncation)] // It is 64 KiB.
 const GROUP_LEN: usize = GROUP as usize;
 
-/// See the module head.
+/// The hashing state of a download.
 #[derive(Default)]
 pub(super) struct Hashing {
     pub(super) values: Vec<ChainingValue>,
@@ -30,12 +30,12 @@ impl Hashing {
         Self { digest: digest.map(|digest| DigestHasher::new(digest.algorithm())), ..Self::default() }
     }
 
-    /// Until where it is hashed, in whole groups.
+    /// Returns the offset up to which the content has been hashed, rounded up to a whole group.
     pub(super) fn end(&self) -> u64 {
         self.values.len() as u64 * GROUP
     }
 
-    /// Hashes the next group, which lies in these parts.
+    /// Hashes the next group, which is split across `parts`.
     fn add(&mut self, parts: &[&[u8]]) {
         self.values.push(groups::chaining_value_of(self.values.len() as u64, parts.iter().copied()));
         if let Some(digest) = &mut self.digest {
@@ -43,7 +43,7 @@ impl Hashing {
         }
     }
 
-    /// Hashes each whole group that lies in these parts, which begin at [`Self::end`].
+    /// Hashes every complete group in `parts`, which must start at [`Self::end`].
     pub(super) fn add_groups(&mut self, parts: &[Bytes]) {
         let (mut group, mut missing) = (Vec::new(), GROUP_LEN);
         for mut part in parts.iter().map(|part| &part[..]) {
@@ -61,7 +61,7 @@ impl Hashing {
         }
     }
 
-    /// Reads the next group back and hashes it; `len` is its length, which is less than that of others for the last.
+    /// Reads the next group from the file and hashes it. Only the last group can have a `len` below the group size.
     pub(super) fn read_next(&mut self, file: &File, len: u64) -> io::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.resize(usize::try_from(len).unwrap_or(GROUP_LEN), 0);
@@ -72,7 +72,7 @@ impl Hashing {
     }
 }
 
-/// A digest that is being worked out.
+/// An incremental hasher for any supported digest algorithm.
 pub(crate) enum DigestHasher {
     OfBytes(Box<dyn DynDigest + Send>),
     OfUnpacked(Box<Unpacked>),
@@ -98,7 +98,7 @@ impl DigestHasher {
         }
     }
 
-    /// Of no length where the bytes are none that have such a digest.
+    /// Returns the digest. The result is empty if the algorithm requires unpacking and the input could not be unpacked.
     pub(crate) fn finish(self) -> Box<[u8]> {
         match self {
             Self::OfBytes(digest) => digest.finalize(),

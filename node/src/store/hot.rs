@@ -6,14 +6,15 @@ use std::sync::atomic::Ordering;
 use super::{Blob, Entry};
 use crate::content::KeyHash;
 
-/// The least weight of an open file in `memory_size` (its mapping, page tables and bookkeeping).
+/// Minimum number of bytes that an open file counts towards `memory_size`, for its mapping, page tables and
+/// bookkeeping.
 pub(super) const OPEN_FILE_WEIGHT: u64 = 8 * 1024;
 
-/// Memory that a small object takes beside its bytes: the entry with the head of the answer, and its places in tables. Measured.
+/// Measured memory overhead of a small object, in bytes: its entry, response headers and table slots.
 const ENTRY_WEIGHT: u64 = 3584;
 
-/// An entry with its object at hand. It lives as long as the store keeps it: a `Weak` to it tells when it is gone, replaced
-/// or removed.
+/// An entry together with its open object. A `Weak` reference to it expires once the store has dropped, replaced or
+/// removed the entry.
 #[derive(Debug)]
 pub struct Hot {
     pub entry: Arc<Entry>,
@@ -26,7 +27,7 @@ impl Hot {
         Arc::new(Self { entry, blob })
     }
 
-    /// Does anybody read it? Other names of the same object are no readers.
+    /// Returns whether the object has readers. Other hot entries that share the object do not count.
     pub(super) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.blob) > self.blob.names().load(Ordering::Relaxed)
     }
@@ -38,7 +39,7 @@ impl Drop for Hot {
     }
 }
 
-/// Weighs open files so that there are never more than may be open.
+/// Assigns weights to hot objects so that the memory limit also enforces the limit on open files.
 #[derive(Clone)]
 pub(super) struct Weigh {
     pub(super) open_file: u64,

@@ -1,5 +1,5 @@
-//! The index: key → entry, on disk, written by one thread in batches. It can be lost: beside each object lie copies of
-//! its entries, from which it is rebuilt.
+//! The on-disk index that maps keys to entries, written in batches. A lost index is rebuilt from the entry files stored
+//! next to each object.
 
 mod database;
 mod pending;
@@ -34,7 +34,7 @@ use pending::Pending;
 #[derive(Debug, Clone)]
 pub(super) enum Change {
     Put(Arc<Entry>),
-    /// Only the times and the number of uses, if the key still names the same object.
+    /// Updates only the timestamps and the use count, provided that the key still refers to the same object.
     Touch(Arc<Entry>),
     Remove(KeyHash),
 }
@@ -48,12 +48,12 @@ impl Change {
     }
 }
 
-/// The files that a batch of changes has made superfluous.
+/// The files that are no longer needed after a batch of changes.
 #[derive(Debug, Default)]
 pub(super) struct Superfluous {
-    /// Copies of entries: object and key.
+    /// Entry files, identified by object and key.
     pub(super) entries: Vec<(ObjectId, KeyHash)>,
-    /// Objects that no key names any more.
+    /// Objects that no key refers to any more.
     pub(super) objects: Vec<ObjectId>,
 }
 
@@ -61,19 +61,19 @@ pub(super) struct Superfluous {
 pub(super) struct Index {
     path: PathBuf,
     clock: Clock,
-    /// redb refuses everything after a failed write, until it is opened anew: `None` when that failed, too.
+    /// After a failed write, redb rejects all operations until it is reopened. This is `None` if reopening failed too.
     db: Mutex<Option<Arc<Open>>>,
-    /// How often an empty file has taken the place of a damaged one.
+    /// Number of times that the index file has been lost and replaced.
     losses: AtomicU64,
-    /// One batch at a time: the sums below belong to the last one.
+    /// Serialises commits, so that the totals below always match the latest batch.
     committing: Mutex<()>,
     pending: Mutex<Pending>,
-    /// Of the keys on disk and the pending ones.
+    /// Covers both the keys on disk and the pending keys.
     filter: Filter,
-    /// These change while `pending` is held, so that what is being written is counted once.
+    /// The totals are updated under the `pending` lock, so that an object being committed is counted exactly once.
     objects: AtomicU64,
     bytes: AtomicU64,
-    /// Bytes on disk of what is no distribution's.
+    /// Bytes used by container images, Python packages and OSTree content.
     shares: Mutex<shares::Sums>,
 }
 
@@ -99,7 +99,7 @@ impl Index {
         Ok(index)
     }
 
-    /// How often it has lost all that was in it: whoever fills it remembers for which time that was.
+    /// Returns how many times the index has been lost. A rebuild records this count to detect a further loss.
     pub(super) fn losses(&self) -> u64 {
         self.losses.load(Ordering::Relaxed)
     }
@@ -108,19 +108,19 @@ impl Index {
         self.objects.load(Ordering::Relaxed)
     }
 
-    /// Bytes of all objects, also of those that are not on disk yet.
+    /// Returns the total size of all objects in bytes, including those with pending entries.
     pub(super) fn bytes(&self) -> u64 {
         let pending = self.pending();
         self.bytes.load(Ordering::Relaxed) + pending.new_bytes()
     }
 
-    /// Makes a change visible to look-ups at once.
+    /// Makes a change visible to lookups immediately.
     pub(super) fn announce(&self, change: &Change) {
         match change {
             Change::Put(entry) => {
                 self.filter.add(&entry.key);
                 let is_waiting = self.pending().names(&entry.object);
-                // A further name of what is on disk is no further object.
+                // An additional key for an object that is already indexed uses no additional space.
                 let is_on_disk = !is_waiting && self.names(&entry.object);
                 self.pending().put(entry.clone(), is_on_disk);
             }
@@ -129,12 +129,12 @@ impl Index {
         }
     }
 
-    /// Is this still what look-ups see before it is written?
+    /// Returns whether `entry` is still the pending entry for its key.
     pub(super) fn is_announced(&self, entry: &Arc<Entry>) -> bool {
         matches!(self.pending().get(&entry.key), Some(Some(known)) if Arc::ptr_eq(known, entry))
     }
 
-    /// Nothing is known of the key, not even that it was removed a moment ago.
+    /// Returns whether the key has neither an entry nor a pending removal.
     pub(super) fn is_unknown(&self, key: &KeyHash) -> bool {
         let is_pending = self.pending().get(key).is_some();
         !is_pending && matches!(self.look_up(key), Ok(None))
@@ -150,17 +150,17 @@ impl Index {
         self.pending().removals().copied().collect()
     }
 
-    /// Is the removal of this key not on disk yet?
+    /// Returns whether a removal of this key is pending.
     pub(super) fn is_being_removed(&self, key: &KeyHash) -> bool {
         matches!(self.pending().get(key), Some(None))
     }
 
-    /// Does an entry that is not on disk yet name this object?
+    /// Returns whether a pending entry refers to this object.
     pub(super) fn is_awaited(&self, object: &ObjectId) -> bool {
         self.pending().names(object)
     }
 
-    /// Are there entries that are not on disk yet?
+    /// Returns whether any entries are waiting to be written.
     pub(super) fn awaits_entries(&self) -> bool {
         self.pending().entries().next().is_some()
     }
@@ -170,17 +170,17 @@ impl Index {
         self.pending().len()
     }
 
-    /// Is it known, without looking on the disk, that there is no entry of this key?
+    /// Returns true if the Bloom filter shows that the key has no entry. Does not access the disk.
     pub(super) fn lacks(&self, key: &KeyHash) -> bool {
         self.filter.lacks(key)
     }
 
-    /// All entries have been read since the start: [`Self::lacks`] knows them from now on.
+    /// Records that all entries have been read since the start, which enables [`Self::lacks`].
     pub(super) fn has_been_read(&self) {
         self.filter.complete();
     }
 
-    /// The entry of a key. Blocks on the disk when it is not in redb's cache.
+    /// Returns the entry for a key. Blocks on the disk if the entry is not in redb's cache.
     pub(super) fn look_up(&self, key: &KeyHash) -> Result<Option<Arc<Entry>>, Fault> {
         if let Some(pending) = self.pending().get(key) {
             return Ok(pending.clone());
@@ -191,10 +191,10 @@ impl Index {
         })
     }
 
-    /// Reads what the sums are made of, so that damage is found before it counts; with `all` also the entries, which have to name each object as
-    /// often as it says. Blocks on the disk.
+    /// Checks the stored totals against the object table to detect damage early. With `all`, also checks the objects'
+    /// reference counts against the entries. Blocks.
     pub(super) fn check(&self, all: bool) -> Result<(), Fault> {
-        // Names are hashes: where all names of all objects add up to the same on both sides, none is missing.
+        // Object IDs are hashes, so if their sums over all references match in both tables, no reference is missing.
         let number = |object: &[u8; 32]| object.first_chunk().map_or(0, |half| u128::from_le_bytes(*half));
         self.read(|read| {
             let (mut count, mut bytes, mut names) = (0, 0_u64, 0u128);
@@ -217,8 +217,8 @@ impl Index {
         })
     }
 
-    /// Calls `each` for entries in the order of their hashes from `from` on, and from the beginning after the last one,
-    /// until it says stop or all have been seen.
+    /// Calls `each` for the entries in key order, starting at `from` and wrapping around, until it returns false or all
+    /// entries have been visited. Keys with pending changes are skipped.
     pub(super) fn walk(&self, from: KeyHash, mut each: impl FnMut(Arc<Entry>) -> bool) -> Result<(), Fault> {
         self.read(|read| {
             let entries = read.open_table(ENTRIES)?;
@@ -241,11 +241,11 @@ impl Index {
         })
     }
 
-    /// The first entries in the order of their hashes from `from` on, at most so many.
+    /// Returns up to `most` entries in key order, starting at `from`.
     pub(super) fn page(&self, from: KeyHash, most: usize) -> Result<Vec<Arc<Entry>>, Fault> {
         let mut page = Vec::with_capacity(most);
         self.walk(from, |entry| {
-            // Past the last one it would begin again.
+            // Stop when the walk wraps around.
             let is_ahead = entry.key.0 >= from.0;
             if is_ahead {
                 page.push(entry);
@@ -259,9 +259,10 @@ impl Index {
         self.with_db(|db| work(&db.begin_read()?), || self.committing())
     }
 
-    /// Writes a batch, durably, and says what nobody needs any more.
+    /// Writes a batch durably and returns the files that are no longer needed.
     pub(super) fn commit(&self, batch: &[Change]) -> Result<Superfluous, Fault> {
-        // After a write that fails redb wants to be opened anew, which it cannot be where nothing can be written: then nothing would be found.
+        // Do not attempt a write on a read-only file system. After the failure redb would have to be reopened, which is
+        // impossible there, and all lookups would fail.
         rustix::fs::access(&self.path, Access::WRITE_OK)
             .or_else(|error| if error == Errno::ROFS { Err(error) } else { Ok(()) })
             .map_err(|error| Fault::disk("the index", &error.into()))?;
@@ -270,11 +271,11 @@ impl Index {
             let committed = self.with_db(|db| self.commit_to(db, batch), || ());
             committed.inspect_err(|_| self.open_anew())?
         };
-        // An object that a later change of the same batch has brought back is needed.
+        // Keep an object that a later change in the same batch has added again.
         let put = |change: &Change| if let Change::Put(entry) = change { Some(entry.object) } else { None };
         let again: HashSet<ObjectId> = batch.iter().filter_map(put).collect();
         superfluous.objects.retain(|object| !again.contains(object) || !self.names(object));
-        // Files are deleted folder by folder.
+        // Sorting groups the deletions by directory.
         superfluous.entries.sort_unstable();
         superfluous.objects.sort_unstable();
         Ok(superfluous)
@@ -291,7 +292,7 @@ impl Index {
         let (mut count, mut bytes) = (self.objects(), self.bytes.load(Ordering::Relaxed));
         let mut shares = shares::Changed::default();
         let sums;
-        // Objects that come and go, in that order.
+        // Records the objects that are added (true) or removed (false), in order.
         let mut moved = Vec::with_capacity(batch.len());
         {
             let mut entries = write.open_table(ENTRIES)?;
@@ -354,7 +355,7 @@ impl Index {
         Ok(superfluous)
     }
 
-    /// Drops the batch's changes from the pending ones, unless newer ones have come meanwhile.
+    /// Removes the batch's changes from the pending set, except for keys that have since changed again.
     pub(super) fn forget_pending(&self, batch: &[Change]) {
         let mut pending = self.pending();
         for change in batch {
@@ -369,7 +370,7 @@ impl Index {
         }
     }
 
-    /// Does any key on disk name it? Where that cannot be read one may.
+    /// Returns whether any key in the on-disk index refers to `object`. Returns true if the index cannot be read.
     pub(super) fn names(&self, object: &ObjectId) -> bool {
         !matches!(self.key_count(object), Ok(0))
     }
@@ -382,7 +383,7 @@ impl Index {
         })
     }
 
-    /// Nothing where this program cannot use it.
+    /// Decodes an entry. Returns `None` if this version cannot use it.
     fn decode(&self, key: &KeyHash, bytes: &[u8]) -> Result<Option<Entry>, redb::Error> {
         Ok(parse(key, bytes)?.into_entry(self.clock.now()))
     }
@@ -401,7 +402,8 @@ fn encode(entry: &Entry) -> Result<Vec<u8>, redb::Error> {
     entry.map(|entry| sealed(&entry)).map_err(|e| redb::Error::Io(io::Error::other(e)))
 }
 
-/// An entry with its check sum. Earlier versions wrote none, and do not look at what stands behind an entry.
+/// Parses an entry and verifies its checksum, if it has one. Earlier versions write no checksum and ignore trailing
+/// bytes.
 fn parse(key: &KeyHash, bytes: &[u8]) -> Result<EntryOnDisk, redb::Error> {
     let parsed = postcard::take_from_bytes::<EntryOnDisk>(bytes).ok();
     let is_right =

@@ -1,5 +1,6 @@
-//! Large objects. One layer of a container image takes the room of a thousand packages, but a random sample of all entries hardly ever has one in it, and
-//! a thousand packages would go in its place. So a few large ones are drawn as well, and compared with the others.
+//! Tracks large objects for eviction. One container image layer can be as large as a thousand packages, but it rarely
+//! appears in a random sample, so a thousand packages would be evicted instead. A few large objects are therefore added
+//! to every sample.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +10,10 @@ use super::Entry;
 use super::index::Change;
 use crate::content::KeyHash;
 
-/// In bytes; most packages have less than a tenth of it.
+/// Minimum size of a large object, in bytes. Most packages are less than a tenth of this size.
 const LARGE: u64 = 16 * 1024 * 1024;
 
-/// More are found by chance.
+/// Maximum number of tracked keys. Further large objects appear only in the ordinary random sample.
 const KEYS_MAX: usize = 64 * 1024;
 
 /// The keys of large objects.
@@ -37,7 +38,7 @@ impl Large {
         }
     }
 
-    /// So many at most, from a random place on: keys are hashes.
+    /// Returns up to `most` keys, starting at `from`. Keys are hashes, so a random start yields a random sample.
     pub(super) fn draw(&self, from: KeyHash, most: usize) -> Vec<KeyHash> {
         let keys = self.0.lock();
         keys.range(from..).chain(keys.range(..from)).take(most).copied().collect()

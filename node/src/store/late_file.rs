@@ -1,5 +1,5 @@
-//! The file of a download, created late. A client waits for the first piece, so that piece stays in memory until there is more to write. No disk
-//! stands between upstream and the first byte of an answer.
+//! A download's file, created lazily. The first piece stays in memory until more data arrives, so that disk I/O never
+//! delays the first byte of a response.
 
 use std::fs::File;
 use std::io;
@@ -11,25 +11,25 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::os::mapping::Mapping;
 
-/// See the module head.
+/// Holds the first piece of a download in memory until its file is created.
 #[derive(Default)]
 pub(super) struct LateFile {
-    /// The bytes as long as there is no file.
+    /// The first piece, while the file does not exist.
     first: Mutex<Bytes>,
-    /// Held while the file is made, for as long as the disk takes. Readers do not wait for it.
+    /// Held while the file is being created, which can be slow. Readers do not take this lock.
     making: Mutex<()>,
     made: OnceLock<Made>,
 }
 
-/// The file, once there is one.
+/// A download's file after it has been created.
 pub(super) struct Made {
     pub(super) file: File,
-    /// Of the whole final length, if that is known and the file system maps files: readers get slices without copying.
+    /// Maps the whole file for zero-copy reads, if the final length is known and the file system supports mapping.
     pub(super) mapping: Option<Arc<Mapping>>,
 }
 
 impl Made {
-    /// `total` is the file's length, where that is the final one.
+    /// Wraps a file. `total` is its final length, if known.
     pub(super) fn new(file: File, total: Option<u64>) -> io::Result<Self> {
         let mapping = total.map(|total| Mapping::if_possible(file.try_clone()?, total)).transpose()?;
         let mapping = mapping.filter(|mapping| mapping.is_mapped());
@@ -48,7 +48,8 @@ impl LateFile {
         self.made.get()
     }
 
-    /// Keeps the first piece in memory; not where there is a file, or will be in a moment, or a piece already.
+    /// Keeps the first piece in memory. Returns false if a piece is already held, or the file exists or is being
+    /// created.
     pub(super) fn hold(&self, piece: &Bytes) -> bool {
         let Some(_nobody_makes_it) = self.making.try_lock() else { return false };
         let mut first = self.first();
@@ -59,7 +60,7 @@ impl LateFile {
         holds
     }
 
-    /// The file. If there is none yet it is made of what has come. Blocks.
+    /// Returns the file. If it does not exist, calls `make` with the held piece to create it. Blocks.
     pub(super) fn get_or_make(&self, make: impl FnOnce(&[u8]) -> io::Result<Made>) -> io::Result<&Made> {
         if let Some(made) = self.made.get() {
             return Ok(made);
@@ -71,12 +72,12 @@ impl LateFile {
         let first = self.first().clone();
         let made = make(&first)?;
         let made = self.made.get_or_init(|| made);
-        // Readers that do not find it any more find the file.
+        // Drop the piece only after the file is visible, so that readers always find one of the two.
         self.forget();
         Ok(made)
     }
 
-    /// Bytes that have come, without waiting for anything; `None` where they have to be read from the file.
+    /// Returns received bytes without blocking, or `None` if they must be read from the file.
     pub(super) fn at_hand(&self, range: Range<u64>) -> Option<Bytes> {
         if self.made.get().is_none() {
             let first = self.first();
@@ -90,12 +91,12 @@ impl LateFile {
         Some(self.made.get()?.mapping.as_ref()?.bytes(range))
     }
 
-    /// Drops the bytes.
+    /// Drops the piece that is held in memory.
     pub(super) fn forget(&self) {
         *self.first() = Bytes::new();
     }
 
-    /// While this is held nobody makes the file.
+    /// Prevents the file from being created while the guard is held.
     pub(super) fn hold_off(&self) -> MutexGuard<'_, ()> {
         self.making.lock()
     }

@@ -1,6 +1,8 @@
-//! Interrupted downloads, kept to be resumed. They count as used, and are evicted before any object.
+//! Leftovers are interrupted downloads that are kept for resuming. They count towards the cache size and are evicted
+//! before any object.
 //!
-//! A file under `partial/` is a leftover if nobody holds its key. A download holds its key as long as it, or one of its readers, lives.
+//! A file under `partial/` is a leftover if no `InHand` guard exists for its key. A download holds that guard until the
+//! download and all its readers have been dropped.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -17,9 +19,9 @@ const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The downloads that have files, by their keys.
 #[derive(Debug, Default)]
 pub(super) struct Partials {
-    /// Those that left a journal.
+    /// Keys of the downloads that have a journal.
     journalled: HashSet<KeyHash>,
-    /// How many have a key in hand.
+    /// Number of `InHand` guards for each key.
     in_hand: HashMap<KeyHash, usize>,
     left: HashMap<KeyHash, Leftover>,
 }
@@ -28,12 +30,12 @@ pub(super) struct Partials {
 struct Leftover {
     /// Bytes on disk.
     bytes: u64,
-    /// When it was last written; the beginning of time where no journal says what is there.
+    /// When the file was last written, or the Unix epoch if it has no journal.
     written_at: Timestamp,
 }
 
 impl Partials {
-    /// Reads the folder at the start, when no download uses it. Remains that can never be taken up are deleted.
+    /// Scans `partial/` and deletes files that cannot be resumed. No download may be using the directory.
     pub(super) fn open(files: &Files) -> Self {
         let mut partials = Self { journalled: files.journals().collect(), ..Self::default() };
         for file in fs::read_dir(files.path("partial")).into_iter().flatten().flatten() {
@@ -48,7 +50,7 @@ impl Partials {
         partials
     }
 
-    /// Has it left a journal?
+    /// Returns whether the download of this key has a journal.
     pub(super) fn contains(&self, key: &KeyHash) -> bool {
         self.journalled.contains(key)
     }
@@ -66,7 +68,7 @@ impl Partials {
         self.left.values().map(|leftover| leftover.bytes).sum()
     }
 
-    /// Nobody has the key in hand any more: what lies there is a leftover.
+    /// Records the key's partial file, if there is one, as a leftover.
     fn note_left(&mut self, files: &Files, key: KeyHash) {
         let Ok(meta) = fs::symlink_metadata(files.partial(&key)) else { return };
         let written = meta.modified().ok().filter(|_| self.contains(&key));
@@ -80,7 +82,7 @@ impl Partials {
     }
 }
 
-/// Somebody has a key in hand: what lies under it is neither counted as left nor deleted for room.
+/// Marks a key as in use, so that its partial file is neither counted as a leftover nor evicted.
 pub(super) struct InHand {
     store: Store,
     key: KeyHash,
@@ -107,7 +109,7 @@ impl Store {
         InHand { store: self.clone(), key }
     }
 
-    /// Deletes the oldest leftovers until `needed` bytes have gone; returns how many went. Blocks.
+    /// Deletes the oldest leftovers until `needed` bytes are freed, and returns the number of bytes freed. Blocks.
     pub(super) fn drop_leftovers(&self, needed: u64) -> u64 {
         let mut freed = 0;
         while freed < needed
@@ -118,15 +120,17 @@ impl Store {
         freed
     }
 
-    /// Deletes the leftovers that nobody has come back for. Blocks.
+    /// Deletes leftovers that are older than `AGE_MAX`. Blocks.
     pub(super) fn sweep_leftovers(&self) {
         let now = self.clock().now();
         while self.drop_oldest(|leftover| now.since(leftover.written_at) > AGE_MAX).is_some() {}
     }
 
-    /// Deletes the oldest leftover if it is meant; returns its bytes. `None` also when the disk does not let it go.
+    /// Deletes the oldest leftover if `is_meant` accepts it, and returns its size. Returns `None` if nothing was
+    /// deleted.
     fn drop_oldest(&self, is_meant: impl Fn(&Leftover) -> bool) -> Option<u64> {
-        // As long as it is open, to take its name away costs nothing; others wait for that.
+        // Keep the file open until the lock is released. Unlinking an open file is fast, so other threads are not
+        // delayed.
         let _open;
         let mut partials = self.partials();
         let (key, leftover) = partials.oldest().filter(|(_, leftover)| is_meant(leftover))?;

@@ -1,4 +1,4 @@
-//! Finding what is stored, opening it, and noting that it was used or confirmed.
+//! Looks up and opens objects, and records their use and revalidation.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
-/// How often statistics of entries are written, and those of one at most.
+/// Interval at which usage statistics are written to the index.
 pub(super) const TOUCH_EVERY: Duration = Duration::from_secs(60);
 
-/// Entries whose new statistics wait to be written; of more only the time of use in memory counts.
+/// Maximum number of entries with unwritten statistics. Further entries are updated only in memory.
 const TOUCHED_MAX: usize = 65_536;
 
 impl Store {
@@ -26,7 +26,7 @@ impl Store {
         self.0.hot.get(key)
     }
 
-    /// The entry of a key.
+    /// Returns the entry for a key, reading the index if the entry is not hot.
     pub async fn lookup(&self, key: KeyHash) -> Result<Option<Arc<Entry>>, Fault> {
         if let Some(hot) = self.0.hot.get(&key) {
             return Ok(Some(hot.entry.clone()));
@@ -42,7 +42,7 @@ impl Store {
         Ok(found)
     }
 
-    /// Opens the object of an entry. `Corrupt` when it is missing or damaged: then the entry is gone, too.
+    /// Opens the object of an entry. If the object is missing or damaged, removes the entry and fails with `Corrupt`.
     pub async fn open_blob(&self, entry: &Arc<Entry>) -> Result<Arc<Blob>, Fault> {
         if let Some(hot) = self.0.hot.get(&entry.key)
             && hot.entry.object == entry.object
@@ -60,7 +60,7 @@ impl Store {
         })
     }
 
-    /// Keeps an opened object at hand, unless its entry has been replaced or removed in the meantime. Blocks.
+    /// Adds an open object to the hot cache, unless its entry has since been replaced or removed. Blocks.
     pub(super) fn keep_hot(&self, entry: &Arc<Entry>, blob: &Arc<Blob>) {
         let _order = self.order();
         let known = self.0.index.look_up(&entry.key);
@@ -69,7 +69,7 @@ impl Store {
         }
     }
 
-    /// An entry has been asked for.
+    /// Records that an entry was requested.
     pub fn touch(&self, entry: &Arc<Entry>, now: Timestamp) {
         let written = entry.used_at();
         entry.touch(now);
@@ -85,14 +85,14 @@ impl Store {
         }
     }
 
-    /// Upstream has confirmed an entry, as of then.
+    /// Records that upstream revalidated an entry at the time `then`.
     pub fn confirm_as_of(&self, entry: &Arc<Entry>, then: Timestamp) {
         entry.confirmed_at.fetch_max(then.0, Ordering::Relaxed);
         self.note_touched(entry);
     }
 
-    /// Upstream has confirmed an entry, perhaps with updated fields. What has been replaced or removed meanwhile stays so. Blocks on the disk when
-    /// the index is not in memory.
+    /// Records that upstream has just revalidated an entry, optionally with updated headers. An entry that has since
+    /// been replaced or removed is not restored. Blocks on the disk if the index is not in memory.
     pub fn confirm(&self, entry: &Arc<Entry>, head: Option<Head>) {
         let now = self.0.clock.now();
         entry.confirmed_at.store(now.0, Ordering::Relaxed);
@@ -120,7 +120,7 @@ impl Store {
         }
     }
 
-    /// Do look-ups still find this object under the key? For who holds the order.
+    /// Returns whether `key` still refers to `object`. The caller must hold the `order` lock.
     pub(super) fn names(&self, _order: &MutexGuard<'_, ()>, key: &KeyHash, object: &ObjectId) -> Result<bool, Fault> {
         Ok(self.0.index.look_up(key)?.is_some_and(|known| known.object == *object))
     }

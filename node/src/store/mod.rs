@@ -1,27 +1,32 @@
-//! Objects on disk: immutable contents under the name of their BLAKE3, and an index of the keys that name them.
+//! The on-disk cache: immutable objects named by their BLAKE3 hash, and an index that maps keys to objects.
 //!
-//! Knows nothing of HTTP, of peers or of the site. What it hands out has been checked against its name since the
-//! start; what it cannot vouch for is as if it were not there.
+//! The store is independent of the HTTP server, peers and the site. It serves only bytes that have been verified
+//! against their hash since the process started. An object that fails verification is treated as missing.
 //!
-//! # The life of an object, with the locks that each step takes
+//! # The life cycle of an object
 //!
-//! 1. [`Store::begin`] makes room for a download and claims it (`evicting`).
-//! 2. Its bytes are written by one writer at a time (`writable`). The file is made with the second piece (`making`, `partials`).
-//! 3. The content is hashed as it comes (`hashing`). When all of it is there, the hash is its name.
-//! 4. [`Growing::publish`] gives the file that name. Nobody may delete an object of the same name meanwhile (`naming`), or begin another
-//!    download under the same key (`partials`). Then look-ups see the entry (`order`).
-//! 5. The thread in `durable` syncs the file and its folder, and hands the entry to the writer (`order`).
-//! 6. The thread in `writer` writes it to the index (`committing`), and deletes the files that it replaces (`naming`).
-//! 7. An object that is asked for is opened, checked and kept open (`order`).
-//! 8. Removal and eviction go the other way: look-ups no longer see the entry (`order`), the index forgets it (`committing`), and its files are
-//!    deleted unless they are needed again (`naming`).
+//! The locks that each step takes are shown in parentheses.
 //!
-//! # The order of the locks
+//! 1. [`Store::begin`] frees and reserves disk space for a download (`evicting`).
+//! 2. One writer at a time writes the data (`writable`). The file is created when the second piece arrives (`making`,
+//!    `partials`).
+//! 3. The content is hashed as it arrives (`hashing`). The final hash becomes the object's name.
+//! 4. [`Growing::publish`] renames the file. Meanwhile, no other thread can delete an object with that hash (`naming`)
+//!    or start a download of the same key (`partials`). The entry then becomes visible to lookups (`order`).
+//! 5. The `durable` thread syncs the file and its directory, and queues the entry for the writer (`order`).
+//! 6. The `writer` thread writes the entry to the index (`committing`) and deletes the replaced files (`naming`).
+//! 7. A requested object is opened, verified and kept open (`order`).
+//! 8. Removal and eviction hide the entry from lookups (`order`), remove it from the index (`committing`), and delete
+//!    its files unless they are in use again (`naming`).
 //!
-//! Order of the locks: a holder of one takes only those behind it:
+//! # Lock order
 //!
-//! `reading` < `writable` < `hashing` < `place` < `evicting` < `making` < `naming` < `partials` < `order` < `committing` < all others, which are held for a moment
-//! and without taking another.
+//! A thread that holds a lock can take only locks that come later in this order:
+//!
+//! `reading` < `writable` < `hashing` < `place` < `evicting` < `making` < `naming` < `partials` < `order` <
+//! `committing`
+//!
+//! All other locks come last. They are held briefly, and no further lock is taken while they are held.
 
 mod blob;
 mod changes;
@@ -88,10 +93,10 @@ use leftovers::Partials;
 use place::Place;
 use refill::INDEX_LOST;
 
-/// Hot objects take at most this part of the memory that the node may use, whatever was set.
+/// Hot objects use at most the node's memory limit divided by this number, regardless of the configuration.
 const HOT_PART: u64 = 4;
 
-/// Bodies of unknown length that are remembered as too long.
+/// Number of keys remembered for downloads of unknown length that did not fit.
 const MISFITS: usize = 1024;
 
 #[derive(Debug, Clone)]
@@ -100,7 +105,7 @@ pub struct Options {
     pub size: CacheSize,
     /// Bytes of small hot objects (and weight of open files) kept in memory.
     pub memory_size: u64,
-    /// Most files that hot objects may hold open.
+    /// Maximum number of files that hot objects can keep open.
     pub open_files: u64,
     pub clock: Clock,
 }
@@ -114,45 +119,46 @@ struct Inner {
     index: Index,
     hot: quick_cache::sync::Cache<KeyHash, Arc<Hot>, Weigh>,
     touched: Mutex<HashMap<KeyHash, Arc<Entry>>>,
-    /// Sending never blocks: who sends may hold a lock that the writer needs.
+    /// The channel is unbounded because a sender may hold a lock that the writer thread needs.
     changes: Mutex<Option<Sender<Change>>>,
     writer: Mutex<Option<JoinHandle<bool>>>,
     scrubber: Mutex<Option<Worker<()>>>,
     evictor: Mutex<Option<Worker<()>>>,
-    /// Held while what look-ups see changes, so that a removal is not overtaken by what was read before it.
+    /// Held while the visible entries change, so that an earlier read cannot restore an entry that has just been
+    /// removed.
     order: Mutex<()>,
-    /// Entries that look-ups have come to see since the start.
+    /// Number of entries that have become visible since the start.
     revealed: AtomicU64,
     evicting: Mutex<()>,
     growing_bytes: AtomicU64,
-    /// Bytes that others have under the store's folder.
+    /// Bytes that other modules store under the cache directory.
     aside_bytes: AtomicU64,
     partials: Mutex<Partials>,
-    /// Bodies of unknown length that did not fit, and how much of them had come.
+    /// Downloads of unknown length that did not fit, with the number of bytes that they tried to reserve.
     misfits: quick_cache::sync::Cache<KeyHash, u64>,
-    /// An object may be stored again while the last trace of it is being deleted.
+    /// Prevents an object from being published again while its old files are being deleted.
     naming: Mutex<()>,
-    /// Objects on their way to the disk.
+    /// The thread that syncs published objects.
     published: Mutex<Option<Worker<Published>>>,
     size: CacheSize,
-    /// Most that the machine permits, whatever was set.
+    /// Upper bound on the cache size, regardless of the configuration. It applies to in-memory file systems.
     size_max: u64,
     place: RwLock<Place>,
     degraded: Mutex<Option<String>>,
     evictions: AtomicU64,
     large: Large,
     scanning: AtomicBool,
-    /// Held while the folder is read.
+    /// Held while the cache directory is being scanned.
     reading: Mutex<()>,
-    /// The loss of the index since which it has been filled again.
+    /// The value of `Index::losses` at the start of the last completed rebuild.
     filled: AtomicU64,
     watcher: OnceLock<Arc<dyn Watcher>>,
     clock: Clock,
-    /// Held as long as the store is open: one process a folder.
+    /// The lock file, which keeps other processes from using the cache directory while the store is open.
     lock: Mutex<File>,
 }
 
-/// A thread, and what is for it to do. It ends when nothing more can come.
+/// A background thread and its work queue. The thread exits when the queue is closed.
 struct Worker<T> {
     queue: SyncSender<T>,
     thread: JoinHandle<()>,
@@ -164,7 +170,7 @@ impl<T: Send + 'static> Worker<T> {
         Ok(Self { queue, thread: start_thread(name, move || run(&received))? })
     }
 
-    /// Waits until all is done.
+    /// Closes the queue and waits for the thread to finish.
     fn end(self) {
         drop(self.queue);
         let _ = self.thread.join();
@@ -179,19 +185,19 @@ fn start_thread<T: Send + 'static>(
     started.map_err(|e| Fault::internal(format!("cannot start the cache thread `{name}`: {e}")))
 }
 
-/// For `status`.
+/// Cache statistics for `status`.
 #[derive(Debug, Clone, Serialize)]
 pub struct Usage {
     pub objects: u64,
     pub bytes: u64,
     pub limit_bytes: u64,
     pub evictions: u64,
-    /// Why nothing is being stored, or not all that is stored is found, if so.
+    /// The reason why new files are not being cached, or why cached files may not be found.
     pub degraded: Option<String>,
 }
 
 impl Store {
-    /// Opens or makes the store. A damaged index is rebuilt behind the scenes from what lies beside the objects.
+    /// Opens or creates the store. A damaged index is rebuilt in the background from the entry files.
     pub fn open(options: Options) -> Result<Self, Fault> {
         let files = Files::create(&options.dir)?;
         let lock = lock(&files)?;
@@ -200,7 +206,7 @@ impl Store {
         let had_index = path.exists();
         let index = Index::open(&path, options.clock.clone())?;
         let (changes, queue) = channel();
-        // Before anything is downloaded: a file of a download that has just begun looks like one that is of no use.
+        // This must run before any download starts, because a new download has no journal and would be deleted.
         let partials = Partials::open(&files);
         let memory = limits::memory();
         let memory_size = options.memory_size.min(memory / HOT_PART);
@@ -252,12 +258,12 @@ impl Store {
         *store.0.scrubber.lock() = Some(Worker::start("scrub", 0, move |stop| scrub::run(&inner, stop))?);
         let inner = weak();
         *store.0.evictor.lock() = Some(Worker::start("evict", 1, move |calls| room::run(&inner, calls))?);
-        // The limit may have been lowered.
+        // The size limit may have been lowered since the last run.
         store.evict_behind();
         Ok(store)
     }
 
-    /// Is anything left of an earlier download of this key?
+    /// Returns whether an earlier download of this key left a journal.
     pub fn has_partial(&self, key: &KeyHash) -> bool {
         self.partials().contains(key)
     }
@@ -266,7 +272,7 @@ impl Store {
         self.0.partials.lock()
     }
 
-    /// Returns the remains of an earlier download of this key. Blocks.
+    /// Resumes an interrupted download of this key, if its data is intact. Blocks.
     pub fn take_up(&self, key: KeyHash) -> Option<Arc<Growing>> {
         Growing::take_up(self, key)
     }
@@ -281,14 +287,14 @@ impl Store {
         }
     }
 
-    /// Returns the shares of the room, in bytes.
+    /// Returns the disk usage of each content type, in bytes.
     pub fn shares(&self) -> Vec<(Share, u64)> {
         self.0.index.shares()
     }
 
-    /// Writes what is pending and marks the stop as clean. Blocks.
+    /// Writes pending changes and records a clean shutdown. Blocks.
     pub fn close(&self) {
-        // Not while the locks are held: a thread looks whether it is to go on.
+        // Release the locks before joining, because the eviction thread takes its lock to check whether to continue.
         let (scrubber, evictor) = (self.0.scrubber.lock().take(), self.0.evictor.lock().take());
         [scrubber, evictor].into_iter().flatten().for_each(Worker::end);
         let published = self.0.published.lock().take();
@@ -309,15 +315,15 @@ impl Store {
         &self.0.clock
     }
 
-    /// Hands over what look-ups see to be synced and entered in the index. Where the disk has no time for that, it is entered at once: should
-    /// a power cut take its bytes, that is noticed before anybody gets them.
+    /// Queues a published object to be synced and then indexed. If the queue is full, the object is indexed without a
+    /// sync. Verification detects any data lost in a power cut before it is served.
     fn make_durable(&self, growing: Arc<Growing>, entry: Arc<Entry>) {
         let published = self.0.published.lock().as_ref().map(|worker| worker.queue.clone());
         match published.map(|published| published.try_send((growing, entry))) {
             Some(Err(TrySendError::Full((_, entry)))) => self.put_or_delete(&entry),
             Some(_) => {}
             None => {
-                // The store has been closed: the next start has to look for it.
+                // The store is closed, so the next start must scan the directory to find this object.
                 self.0.scanning.store(true, Ordering::Relaxed);
                 let _ = std::fs::remove_file(self.0.files.path("clean"));
             }
@@ -340,7 +346,7 @@ fn may_be_used(locked: rustix::io::Result<()>, folder: &Path) -> Result<(), Faul
             "another imirror process is using the cache directory {folder}. Stop that process, or set a \
              different `cache_dir` for this node"
         ))),
-        // A file system without locks is no reason not to serve.
+        // Keep serving on file systems that do not support locks.
         Err(error) => {
             tracing::warn!("cannot lock {folder} ({error}). Make sure that no other imirror process is using it");
             Ok(())

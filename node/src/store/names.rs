@@ -1,4 +1,5 @@
-//! The names of an object: its URL, the URLs of other mirrors and, if a strong digest is known, its content.
+//! Manages the keys that refer to an object: its URL, its URLs on other mirrors, and its digest if a strong one is
+//! known.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use super::{Entry, Hot, ObjectId, Plan, Store, blocking};
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::fault::Fault;
 
-/// Bytes hashed at once.
+/// Number of bytes hashed per step.
 const PIECE: u64 = 1024 * 1024;
 
 impl Store {
-    /// Lets an object be found under another key, too: what upstream said of it holds there as well. `None` when the object
-    /// has gone in the meantime.
+    /// Adds another key for an object, copying the entry's headers and revalidation time. Returns `None` if the object
+    /// has since been removed or the link cannot be written.
     pub async fn link(&self, entry: &Arc<Entry>, key: KeyHash, url: Url) -> Option<Arc<Entry>> {
         let (store, entry) = (self.clone(), entry.clone());
         blocking("name an object", move || store.link_now(&entry, key, url)).await.unwrap_or_default()
@@ -29,7 +30,7 @@ impl Store {
         let now = self.0.clock.now();
         let mut plan = entry.plan();
         if url.authority() != entry.url.authority() {
-            // Entity tags are each server's own, dates are kept by mirrors.
+            // An `ETag` is specific to one server, whereas mirrors preserve modification dates.
             plan.head.fields.remove(ETAG);
         }
         (plan.key, plan.url) = (key, url);
@@ -38,7 +39,7 @@ impl Store {
         let files = &self.0.files;
         let path = files.entry(&entry.object, &key);
         let error = |e: std::io::Error| Fault::disk(path.display(), &e);
-        // From here until look-ups see the entry nobody may delete the object.
+        // Prevent the deletion of the object until the new entry is visible to lookups.
         let _naming = self.naming();
         if self.0.index.look_up(&entry.key)?.is_none_or(|known| known.object != entry.object) {
             return Ok(None);
@@ -55,7 +56,7 @@ impl Store {
         Ok(Some(linked))
     }
 
-    /// These keys, and all others under which the same objects are found.
+    /// Returns these keys together with all other keys that refer to the same objects.
     pub async fn with_other_names(&self, keys: Vec<KeyHash>) -> Result<BTreeSet<KeyHash>, Fault> {
         let store = self.clone();
         blocking("look for other names", move || {
@@ -65,7 +66,7 @@ impl Store {
                 let beside =
                     store.0.files.keys(&entry.object).map_err(|e| Fault::disk("the names of an object", &e))?;
                 for other in beside {
-                    // The file there may be from before the name got another content.
+                    // The entry file may be stale: its key could now refer to a different object.
                     if store.0.index.look_up(&other)?.is_some_and(|known| known.object == entry.object) {
                         names.insert(other);
                     }
@@ -76,7 +77,7 @@ impl Store {
         .await
     }
 
-    /// Lets what is stored under its URL be found by its content, and the other way round.
+    /// Makes an object stored under its URL available under its digest too, and vice versa.
     pub async fn pair(&self, entry: &Arc<Entry>) {
         let Some(other) = entry.other_name() else { return };
         let known = self.lookup(other).await.unwrap_or_default();
@@ -85,7 +86,8 @@ impl Store {
         }
     }
 
-    /// The entry with its content's digest by this algorithm, which is worked out unless it is known. Reads all of it.
+    /// Returns the entry with a digest for `algorithm`. If that digest is not known, reads the whole object to compute
+    /// it.
     pub async fn with_digest(&self, entry: &Arc<Entry>, algorithm: Algorithm) -> Result<Arc<Entry>, Fault> {
         if entry.digest.as_ref().is_some_and(|digest| digest.algorithm() == algorithm) {
             return Ok(entry.clone());
@@ -114,7 +116,8 @@ impl Store {
         Ok(known)
     }
 
-    /// The other name that an object has on account of the same URL, if it has.
+    /// Returns the digest key of a URL entry, or the URL key of a digest entry, if both entries have the same object
+    /// and URL.
     pub(super) fn twin(&self, entry: &Entry) -> Option<KeyHash> {
         let other = entry.other_name()?;
         let known = self.0.index.look_up(&other).ok()??;
@@ -159,7 +162,7 @@ impl Entry {
         }
     }
 
-    /// Is it found by its content?
+    /// Returns whether this entry's key is derived from its digest rather than its URL.
     pub(super) fn is_by_content(&self) -> bool {
         self.digest.as_ref().and_then(Digest::content_key) == Some(self.key)
     }

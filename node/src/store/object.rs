@@ -12,12 +12,12 @@ use crate::os::clock::Timestamp;
 pub use crate::rules::Head;
 use crate::rules::Version;
 
-/// The BLAKE3 of a content: its name in the store.
+/// The BLAKE3 hash of an object's content, which is also its file name.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ObjectId(pub [u8; 32]);
 
 impl ObjectId {
-    /// From 64 hexadecimal digits.
+    /// Parses 64 hexadecimal digits.
     pub fn from_hex(hex: &str) -> Option<Self> {
         blake3::Hash::from_hex(hex).ok().map(|hash| Self(*hash.as_bytes()))
     }
@@ -35,28 +35,28 @@ impl fmt::Debug for ObjectId {
     }
 }
 
-/// All that a download will be stored as.
+/// The metadata with which a download will be stored.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub url: Url,
     pub key: KeyHash,
     pub class: Class,
     pub head: Head,
-    /// Length, if upstream told it.
+    /// Length in bytes, if upstream reported it.
     pub total: Option<u64>,
     /// The digest that the content must have, if one is known.
     pub digest: Option<Digest>,
-    /// When upstream said that this is its current version; `None`: just now.
+    /// When upstream confirmed that this version is current. `None` means now.
     pub confirmed_at: Option<Timestamp>,
 }
 
 impl Plan {
-    /// Without a digest, of what upstream has just said.
+    /// Creates a plan for a response just received from upstream, with no expected digest.
     pub fn new(url: Url, key: KeyHash, class: Class, head: Head, total: Option<u64>) -> Self {
         Self { url, key, class, head, total, digest: None, confirmed_at: None }
     }
 
-    /// Does its digest say which bytes it has to have?
+    /// Returns whether the plan has a digest that identifies the exact bytes.
     pub fn is_exact(&self) -> bool {
         self.digest.as_ref().is_some_and(Digest::is_exact)
     }
@@ -119,7 +119,7 @@ impl Entry {
         self.uses.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Takes over what another copy of the same entry has seen since.
+    /// Merges newer timestamps and a higher use count from another copy of the same entry.
     pub(super) fn touched_as(&self, other: &Self) {
         let newest =
             |mine: &AtomicU64, theirs: &AtomicU64| mine.fetch_max(theirs.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -129,7 +129,7 @@ impl Entry {
     }
 }
 
-/// An entry as it is written to disk. Version 1: fields are only ever added in a new version.
+/// The stored format of an entry, version 1. Adding a field requires a new format version.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EntryOnDisk {
     pub(super) url: String,
@@ -167,8 +167,8 @@ impl From<&Entry> for EntryOnDisk {
 }
 
 impl EntryOnDisk {
-    /// `None` if this program did not write it. An entry that was confirmed "in the future", by a clock that was ahead, counts as never
-    /// confirmed. Otherwise it would stay fresh until that time.
+    /// Converts a stored entry, or returns `None` if its URL or headers are invalid. A revalidation time in the future,
+    /// written by a clock that was ahead, is reset. Otherwise the entry would stay fresh until that time.
     pub(super) fn into_entry(self, now: Timestamp) -> Option<Entry> {
         let confirmed_at = if self.confirmed_at > now { Timestamp::default() } else { self.confirmed_at };
         Some(Entry {

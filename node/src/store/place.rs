@@ -1,4 +1,4 @@
-//! Is the cache folder still where it was? While a node runs, disks are unmounted, and people empty folders or put others in their place.
+//! Detects that the cache directory was unmounted, emptied or replaced while the node is running.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -9,11 +9,11 @@ use super::leftovers::Partials;
 use super::{Store, lock};
 use crate::fault::{Cause, Fault};
 
-/// The place of the folder when it was opened. Devices are told apart by their numbers (`st_dev`).
+/// The device (`st_dev`) that held the cache directory when it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {
     device: Option<u64>,
-    /// The device that shows in its place when its file system is unmounted; `None` where it lies on the outermost one.
+    /// The device that appears at this path if the cache's file system is unmounted. `None` for the root file system.
     beneath: Option<u64>,
 }
 
@@ -28,7 +28,8 @@ impl Place {
         self.device.is_some() && device(&files.path("partial")) == self.device
     }
 
-    /// Files written now would fill another disk, and be hidden when the right one is back.
+    /// Returns whether the cache's file system has been unmounted. Files written then would fill the wrong disk and be
+    /// hidden by the next mount.
     fn is_unmounted(&self, root: &Path) -> bool {
         self.beneath.is_some() && root.ancestors().find_map(device) == self.beneath
     }
@@ -39,15 +40,16 @@ fn device(path: &Path) -> Option<u64> {
 }
 
 impl Store {
-    /// Are things where they were? Where they are not, that something is missing says nothing of it.
+    /// Returns whether the cache directory is still on its original device. If not, a missing file does not imply
+    /// damage.
     pub(super) fn is_in_place(&self) -> bool {
         self.0.place.try_read().is_some_and(|place| place.holds(&self.0.files))
     }
 
-    /// Begins anew with the present files where the folder has been emptied or replaced. Blocks for a moment then.
+    /// If the cache directory has been emptied or replaced, reopens it with its current contents, which blocks briefly.
     ///
     /// # Errors
-    /// Its disk is not mounted, or the folder cannot be made again.
+    /// Fails if the file system is not mounted or the directory cannot be recreated.
     pub(super) fn return_to_place(&self) -> Result<(), Fault> {
         if self.is_in_place() {
             return Ok(());
@@ -88,13 +90,13 @@ mod tests {
         let files = Files::create(&root).unwrap();
         let place = Place::of(&root);
         assert!(place.holds(&files) && !place.is_unmounted(&root));
-        // On a disk of its own, which is gone together with what lies on it.
+        // Simulate a cache on a separate disk that has been unmounted.
         let own = place.device.map(|device| device + 1);
         let mounted = Place { device: own, beneath: place.device };
         assert!(!mounted.holds(&files) && mounted.is_unmounted(&root));
         std::fs::remove_dir_all(dir.path().join("a")).unwrap();
         assert!(!place.holds(&files) && !place.is_unmounted(&root) && mounted.is_unmounted(&root));
-        // Another disk has come in its place.
+        // A different disk has been mounted at the same path.
         assert!(!Place { device: own, beneath: own }.is_unmounted(&root));
     }
 }

@@ -1,4 +1,4 @@
-//! Which bytes of a growing file are there: sorted, disjoint, non-adjacent ranges.
+//! A set of byte ranges, kept sorted, disjoint and non-adjacent.
 
 use std::ops::Range;
 
@@ -22,13 +22,13 @@ impl Ranges {
         self.0.splice(from..to, [merged]);
     }
 
-    /// End of the run that contains `offset`; `offset` itself when it is absent.
+    /// Returns the end of the range that contains `offset`, or `offset` itself if no range contains it.
     pub(super) fn until(&self, offset: u64) -> u64 {
         let i = self.0.partition_point(|r| r.end <= offset);
         self.0.get(i).filter(|r| r.start <= offset).map_or(offset, |r| r.end)
     }
 
-    /// The first run that is there from `offset` on.
+    /// Returns the first contiguous range at or after `offset`.
     pub(super) fn next(&self, offset: u64) -> Option<Range<u64>> {
         let i = self.0.partition_point(|r| r.end <= offset);
         self.0.get(i).map(|r| r.start.max(offset)..r.end)
@@ -46,7 +46,7 @@ impl Ranges {
         self.0.iter().map(|r| r.end - r.start).sum()
     }
 
-    /// Is it what `insert` makes, inside `0..total`?
+    /// Returns whether the ranges are non-empty, sorted, non-adjacent and within `0..total`.
     pub(super) fn is_sound(&self, total: u64) -> bool {
         self.0.iter().all(|r| r.start < r.end && r.end <= total) && self.0.windows(2).all(|w| w[0].end < w[1].start)
     }

@@ -1,4 +1,4 @@
-//! Fills the index from the files in the cache folder, after an unclean stop or damage to the index.
+//! Rebuilds the index from the files in the cache directory after an unclean shutdown or damage to the index.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering;
 use super::index::Change;
 use super::{ObjectId, Store};
 
-/// Why the store does less than it should while the index is made again.
+/// The reason that the store reports as degraded while the index is being rebuilt.
 pub(super) const INDEX_LOST: &str =
     "the index was damaged and is being rebuilt; until then, some cached files may be downloaded again";
 
 impl Store {
-    /// After an unclean stop or with a new index: adds all objects in the folder to the index, and deletes files that no entry names. Blocks
-    /// until that is done, while the store serves. Does nothing after a clean stop.
+    /// Checks the index. After an unclean shutdown or the loss of the index, also adds all objects in the cache
+    /// directory to the index and deletes orphaned files. Blocks the caller, but the store keeps serving.
     pub fn reconcile(&self) {
         let _one_at_a_time = self.0.reading.lock();
         self.check_index(self.0.scanning.load(Ordering::Relaxed));
@@ -38,24 +38,24 @@ impl Store {
         self.evict_behind();
     }
 
-    /// Reads the index, so that damage is found while it can be mended; with `all` every entry. Blocks on the disk.
+    /// Checks the index so that damage is found early. With `all`, reads every entry. Blocks.
     pub(super) fn check_index(&self, all: bool) {
         if let Err(fault) = self.0.index.check(all) {
             tracing::warn!(%fault, "the index cannot be read");
         }
     }
 
-    /// How often the index could not be used and has been made again since the start.
+    /// Returns how many times the index has been replaced since the start because it was unusable.
     pub fn index_losses(&self) -> u64 {
         self.0.index.losses()
     }
 
-    /// Has the index lost what was in it, and has that not been found again yet?
+    /// Returns whether the index was lost and has not been rebuilt yet.
     pub(super) fn is_index_lost(&self) -> bool {
         self.0.index.losses() != self.0.filled.load(Ordering::Relaxed)
     }
 
-    /// Starts a thread that reads the folder, if the index is lost and nobody does so yet.
+    /// Starts a background rebuild if the index is lost and no scan is running.
     pub(super) fn refill_index(&self) {
         if !self.is_index_lost() || self.0.reading.try_lock().is_none() {
             return;
@@ -67,11 +67,11 @@ impl Store {
         }
     }
 
-    /// Adds an entry that a scan has found, unless it is known or was removed during the scan. A kill may leave two versions under one key: the
-    /// newer one stays.
+    /// Adds a scanned entry to the index, unless it is already known or was removed during the scan. If a crash left
+    /// two versions under one key, the newer version is kept.
     pub(super) fn take_in(&self, path: &Path) {
         self.wait_for_writer();
-        // It is neither just being published nor just being deleted.
+        // The lock ensures that the object is not being published or deleted.
         let _naming = self.naming();
         let entry = match self.0.files.read_entry(path, self.0.clock.now()) {
             Ok(Some(entry)) => entry,

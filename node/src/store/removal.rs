@@ -10,8 +10,8 @@ use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 
 impl Store {
-    /// Removes a damaged object. Returns false if it was not damaged: it may have been replaced or evicted while it was read, or its disk may be
-    /// unmounted.
+    /// Removes an object if `fault` shows that it is damaged, and returns whether it was removed. A read can also fail
+    /// because the object was replaced or evicted, or because its disk is unmounted.
     pub fn drop_damaged(&self, entry: &Entry, fault: &Fault) -> bool {
         let is_damaged = matches!(fault.cause, Cause::Corrupt { .. }) && self.is_in_place() && self.remove_entry(entry);
         if is_damaged {
@@ -20,13 +20,14 @@ impl Store {
         is_damaged
     }
 
-    /// Forgets a key, and what else names its object on account of the same URL; says whether it was there.
+    /// Removes a key together with its paired URL or digest key. Returns whether the key existed.
     pub async fn remove(&self, key: KeyHash) -> Result<bool, Fault> {
         let store = self.clone();
         blocking("remove", move || Ok(store.forget_all(&[key], |_| true)? > 0)).await
     }
 
-    /// Forgets those of these keys whose entries are meant, as [`Self::remove`] does; says how many were there. No kill undoes that.
+    /// Removes those `keys` whose entries match `is_meant`, like [`Self::remove`], and returns their number. Waits for
+    /// the removals to be written, so that a crash cannot undo them.
     pub async fn remove_where(
         &self,
         keys: Vec<KeyHash>,
@@ -41,7 +42,8 @@ impl Store {
         .await
     }
 
-    /// Forgets all keys that begin with `prefix` and whose entries are meant; says how many. No kill undoes that.
+    /// Removes all entries that match `is_meant` and whose URL starts with `prefix`, and returns their number. Waits
+    /// for the removals to be written, so that a crash cannot undo them.
     pub async fn remove_prefix(
         &self,
         prefix: String,
@@ -72,29 +74,30 @@ impl Store {
         .await
     }
 
-    /// Forgets the keys whose entries are meant; says how many were. Blocks.
+    /// Removes those `keys` whose entries match `is_meant`, and returns their number. Blocks.
     pub(super) fn forget_all(&self, keys: &[KeyHash], is_meant: impl Fn(&Entry) -> bool) -> Result<u64, Fault> {
-        // An object that is being published becomes visible in a moment: it is removed, too.
+        // Wait for any object that is being published, so that it is removed too.
         let _naming = self.naming();
         let (mut removed, mut copies) = (0, Vec::new());
         for key in keys {
             let Some(entry) = self.0.index.look_up(key)?.filter(|entry| is_meant(entry)) else { continue };
             let names = [Some(entry.key), self.twin(&entry)];
             removed += u64::from(self.remove_entry(&entry));
-            // The index may not know it yet: then a scan after a kill would find this.
+            // Delete the entry files now. If the entry is not indexed yet, the scan after a crash would restore it from
+            // them.
             copies.extend(names.into_iter().flatten().map(|key| self.0.files.entry(&entry.object, &key)));
         }
         files::remove_all(&copies);
         Ok(removed)
     }
 
-    /// Removes the names of an entry's object, but for those that are another's by now; says whether there was one. Blocks on the disk when the
-    /// index is not in memory.
+    /// Removes an entry's key and its paired key, unless they now refer to another object. Returns whether a key was
+    /// removed. Blocks on the disk if the index is not in memory.
     pub(super) fn remove_entry(&self, entry: &Entry) -> bool {
         let mut removed = false;
         for key in [Some(entry.key), self.twin(entry)].into_iter().flatten() {
             let order = self.order();
-            // An object whose index entry cannot be read goes, too: it may be damaged.
+            // Also remove a key whose index entry cannot be read, because its object may be damaged.
             if self.names(&order, &key, &entry.object).unwrap_or(true) {
                 self.0.hot.remove(&key);
                 self.touched().remove(&key);
@@ -105,7 +108,7 @@ impl Store {
         removed
     }
 
-    /// Waits until what has been removed so far is so on disk. Blocks; gives up after ten seconds, when the index cannot be written.
+    /// Blocks until all removals so far are written to the index, for at most ten seconds.
     pub(super) fn settle_removals(&self) {
         let mut removed = self.0.index.pending_removals();
         for _ in 0..2000 {

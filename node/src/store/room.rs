@@ -1,5 +1,5 @@
-//! Makes room: keeps the limit and the free reserve of the file system, evicts the least valuable objects, and reports trouble with the disk
-//! once.
+//! Manages disk space: evicts the least valuable objects to enforce the size limit and the file system's free reserve,
+//! and reports disk problems once.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
@@ -19,28 +19,29 @@ use crate::content::KeyHash;
 use crate::fault::{Cause, Fault, Whose};
 use crate::os::{disk, entropy};
 
-/// Entries looked at to find those that go.
+/// Number of entries in an eviction sample.
 const SAMPLE: usize = 64;
 
-/// Large ones that are looked at beside them.
+/// Number of large objects that are added to each sample.
 const LARGE_SAMPLE: usize = 16;
 
-/// Samples that are drawn to find something that is not the only copy in the site.
+/// Maximum number of samples drawn to find an object that is superseded or that another node also holds.
 const SAMPLES_MAX: usize = 4;
 
-/// Most objects that are evicted in one step, with one write of the index. Other downloads wait for that step.
+/// Maximum number of keys evicted in one step, which takes one index write. Other downloads wait for that step.
 const EVICTED_MAX: usize = 128;
 
-/// Steps for which a download waits.
+/// Maximum number of eviction steps that a download waits for.
 const STEPS_AT_ONCE: usize = 2;
 
-/// Bytes to evict when a write fails for want of room although the file system reports free space.
+/// Bytes to evict when a write fails with a full disk although the file system reports free space.
 const GIVEN_AT_ONCE: u64 = 8 * 1024 * 1024;
 
-/// Downloads claim their room one after the other, each in less than this; an eviction may take longer.
+/// How long `is_ready_for` waits for the `evicting` lock. Reserving space takes less than this; an eviction can take
+/// longer.
 const CLAIM_MAX: Duration = Duration::from_millis(1);
 
-/// The thread that evicts in the background, until the store is closed.
+/// Runs the background eviction thread until the store is closed.
 pub(super) fn run(store: &Weak<Inner>, calls: &Receiver<()>) {
     while calls.recv().is_ok() {
         let Some(store) = store.upgrade().map(Store) else { return };
@@ -49,14 +50,15 @@ pub(super) fn run(store: &Weak<Inner>, calls: &Receiver<()>) {
 }
 
 impl Store {
-    /// Would [`Self::begin`] begin a download of this length at once, without waiting for the disk?
+    /// Returns whether [`Self::begin`] could start a download of this size without waiting for the disk.
     pub fn is_ready_for(&self, bytes: u64) -> bool {
         let is_free = self.0.evicting.try_lock_for(CLAIM_MAX).is_some();
         let is_well = is_free && self.degraded().is_none() && self.is_in_place();
         is_well && self.room().is_ok_and(|room| room.surplus(bytes) == 0)
     }
 
-    /// Begins a download. Blocks. Makes room first; `TooLarge` or `DiskFull` when there is none.
+    /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit.
+    /// Blocks.
     pub fn begin(&self, plan: Plan) -> Result<Arc<Growing>, Fault> {
         let begin = || {
             self.return_to_place()?;
@@ -68,19 +70,21 @@ impl Store {
         began
     }
 
-    /// Begins a download that [`Self::begin`] has refused, for readers who get its content elsewhere. Nothing of it is stored.
+    /// Creates a placeholder for a download that [`Self::begin`] refused. It stores nothing, so readers must obtain the
+    /// content elsewhere.
     pub fn begin_refused(&self, plan: Plan, why: Fault) -> Arc<Growing> {
         Growing::refused(self, plan, why)
     }
 
-    /// Makes room for a download, and counts it as used.
+    /// Frees and reserves disk space for a download.
     fn claim(&self, plan: Plan) -> Result<Arc<Growing>, Fault> {
         let _one_at_a_time = self.evicting();
         let least = plan.total.or_else(|| self.0.misfits.get(&plan.key)).unwrap_or(0);
         self.make_room(least, Tier::LAST).map(|()| Growing::begin(self, plan))
     }
 
-    /// Makes room for an object that a peer has too, without evicting anything that only this node has. Returns whether there is room. Blocks.
+    /// Frees space for an object that a peer also holds, without evicting anything that only this node holds. Returns
+    /// false if that is not possible. Blocks.
     pub fn has_room_for_duplicate(&self, key: &KeyHash, bytes: u64) -> bool {
         let is_duplicate = self.0.watcher.get().is_some_and(|watcher| watcher.copies(key) != Copies::Sole);
         let _one_at_a_time = self.evicting();
@@ -97,17 +101,17 @@ impl Store {
         limit.min(self.0.size_max)
     }
 
-    /// So many bytes that others have under the store's folder count as used.
+    /// Sets the number of bytes that other modules store under the cache directory. They count towards the size limit.
     pub fn set_aside(&self, bytes: u64) {
         self.0.aside_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the bytes that can go when room is needed: objects and remains of downloads.
+    /// Returns the bytes that can be evicted: objects and interrupted downloads.
     pub(super) fn movable_bytes(&self) -> u64 {
         self.0.index.bytes() + self.partials().left_bytes()
     }
 
-    /// Returns the bytes of other things.
+    /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
     pub(super) fn unmovable_bytes(&self) -> u64 {
         self.0.growing_bytes.load(Ordering::Relaxed) + self.0.aside_bytes.load(Ordering::Relaxed)
     }
@@ -120,12 +124,12 @@ impl Store {
         self.0.growing_bytes.fetch_sub(by, Ordering::Relaxed);
     }
 
-    /// The content of this key, of unknown length, needs so much room at least.
+    /// Remembers that the download of this key, whose length is unknown, needs at least `least` bytes.
     pub(super) fn remember_misfit(&self, key: KeyHash, least: u64) {
         self.0.misfits.insert(key, least);
     }
 
-    /// Room for so many bytes more of a download whose length was not known. Blocks.
+    /// Reserves more disk space for a download of unknown length. Blocks.
     pub(super) fn more_room(&self, bytes: u64) -> Result<(), Fault> {
         let _one_at_a_time = self.evicting();
         let made = self.make_room(bytes, Tier::LAST);
@@ -133,7 +137,7 @@ impl Store {
         made.map(|()| self.grow(bytes))
     }
 
-    /// Notes whether the last write succeeded. Logs only when trouble begins or ends.
+    /// Records the outcome of a write. Logs only when a disk problem begins or ends.
     pub(super) fn note(&self, fault: Option<&Fault>) {
         if fault.is_some_and(|fault| fault.whose != Whose::Disk) {
             return;
@@ -150,12 +154,12 @@ impl Store {
         }
     }
 
-    /// Was the trouble with the disk mended meanwhile?
+    /// Checks whether a disk problem has been resolved, and clears the degraded state if so.
     pub(super) fn try_again(&self) {
         if self.degraded().is_none() {
             return;
         }
-        // Also where only some of the folders are missing.
+        // `Files::create` also restores individual directories that are missing.
         let written = self.return_to_place().and_then(|()| Files::create(self.0.files.root()).map(drop));
         let _one_at_a_time = self.evicting();
         self.note(written.and_then(|()| self.make_room(0, Tier::LAST)).err().as_ref());
@@ -170,11 +174,11 @@ impl Store {
         })
     }
 
-    /// Evicts until `incoming` more bytes fit into the limit and the reserve of the file system stays free; nothing of a later tier than
-    /// `last` goes. Nothing goes for what would not fit anyway.
+    /// Evicts objects from tiers up to `last` until `incoming` more bytes fit within the size limit and the file
+    /// system's reserve. Nothing is evicted for a download that cannot fit anyway.
     ///
-    /// A download waits for this, so it evicts only what the download needs, and not for long. The background thread does the rest, for example
-    /// after the limit was lowered.
+    /// A download is waiting, so this evicts only what that download needs, in a limited number of steps. The
+    /// background thread removes any other excess, for example after the limit was lowered.
     pub(super) fn make_room(&self, incoming: u64, last: Tier) -> Result<(), Fault> {
         let before = self.room()?;
         let (mut room, mut evicted) = (before, 0);
@@ -200,7 +204,7 @@ impl Store {
             }
             let mut freed = self.evict(needed, last)?;
             if freed == 0 {
-                // Objects that are not on disk yet cannot be chosen.
+                // Pending entries cannot be evicted, so wait until they are written.
                 self.settle();
                 freed = self.evict(needed, last)?;
             }
@@ -215,10 +219,10 @@ impl Store {
         Ok(())
     }
 
-    /// Has the thread behind look whether anything is too much.
+    /// Wakes the background eviction thread.
     pub(super) fn evict_behind(&self) {
         if let Some(evictor) = &*self.0.evictor.lock() {
-            // Full: it has been told already.
+            // A full queue means that a wake-up is already pending.
             let _ = evictor.queue.try_send(());
         }
     }
@@ -231,7 +235,7 @@ impl Store {
         }
     }
 
-    /// Evicts in steps until nothing is too much, or nothing can be done about it.
+    /// Evicts in steps until the cache is within its limits or nothing more can be evicted.
     fn evict_surplus(&self) {
         while self.0.evictor.lock().is_some() {
             let _one_at_a_time = self.evicting();
@@ -244,8 +248,8 @@ impl Store {
         }
     }
 
-    /// Writes something for a download. The file system may refuse it although it reports free space: no inodes may be left, or the user may have
-    /// a quota. Then this evicts some objects and tries once more.
+    /// Runs `write`. If the disk is full, evicts some objects and retries once. This can happen despite reported free
+    /// space, when inodes or the user's quota are exhausted.
     pub(super) fn with_room<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let written = write();
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
@@ -259,8 +263,8 @@ impl Store {
         if gave_way { write() } else { written }
     }
 
-    /// Deletes leftovers; where there are none, evicts the least worthy of random samples until `needed` bytes have gone or there are as
-    /// many as are written at once. Returns how many bytes went.
+    /// Deletes leftovers if there are any. Otherwise evicts the least valuable objects of random samples until `needed`
+    /// bytes are freed or the batch is full. Returns the number of bytes freed.
     fn evict(&self, needed: u64, last: Tier) -> Result<u64, Fault> {
         let left = self.drop_leftovers(needed);
         if left > 0 {
@@ -284,7 +288,7 @@ impl Store {
                 let _order = self.order();
                 for key in keys.into_iter().flatten() {
                     copies.push((entry.object, key));
-                    // Look-ups do not see it any more, and neither does the next sample.
+                    // Hide the entry from lookups and from the next sample.
                     let removal = Change::Remove(key);
                     self.reveal(&removal);
                     self.0.hot.remove(&key);
@@ -297,29 +301,29 @@ impl Store {
         }
         match self.0.commit(&batch) {
             Err(Fault { cause: Cause::DiskFull { .. }, .. }) => self.evict_from_full_disk(&batch, copies)?,
-            // Files that could not be removed are there again.
+            // If the commit fails, the entries become visible again.
             committed => committed.inspect_err(|_| self.0.index.forget_pending(&batch))?,
         }
         self.0.evictions.fetch_add(evicted, Ordering::Relaxed);
         Ok(freed)
     }
 
-    /// The index needs free space even to remove an entry. Without any, the files are deleted first: an entry without its object is a miss, also
-    /// after a crash.
+    /// Deletes the files before updating the index, which needs free space even to remove an entry. This is crash-safe,
+    /// because an entry without its object is treated as a miss.
     fn evict_from_full_disk(&self, batch: &[Change], copies: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
         let going: HashSet<_> = copies.iter().map(|(object, _)| *object).collect();
         self.0.delete(&Superfluous { entries: copies, objects: Vec::new() });
-        // An object with another name has a copy of that entry beside it, and stays.
+        // An object with another key still has that key's entry file, so it is not an orphan.
         let deleted = self.0.files.remove_orphans(|| self.naming(), |object| !going.contains(object));
         deleted.map_err(|e| Fault::disk("evicting objects", &e)).and_then(|()| self.0.commit(batch)).inspect_err(|_| {
-            // They are gone all the same: the writer tells the index as soon as it can.
+            // The files are already deleted, so let the writer thread retry the index update.
             let order = self.order();
             batch.iter().for_each(|change| self.change(&order, change.clone()));
         })
     }
 
-    /// The first that should go, as far as random samples show: as many as it takes for `needed` bytes, all of one tier and none of a
-    /// later one than `last`, and of a sample only the worse half of that tier.
+    /// Selects objects to evict from random samples, up to `needed` bytes. They come from the less valuable half of a
+    /// single tier, which is no later than `last`.
     fn least_worthy(&self, needed: u64, last: Tier) -> Result<Vec<Arc<Entry>>, Fault> {
         let watcher = self.0.watcher.get();
         let samples = if watcher.is_none_or(|watcher| watcher.is_alone()) { 1 } else { SAMPLES_MAX };
@@ -342,7 +346,7 @@ impl Store {
         Ok(found)
     }
 
-    /// The first tier of a random sample, and the worse half of it.
+    /// Draws a random sample and returns its earliest tier and the less valuable half of that tier.
     fn least_of_sample(&self, last: Tier) -> Result<(Tier, Vec<Arc<Entry>>), Fault> {
         let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
         let may_go = |entry: &Arc<Entry>| {

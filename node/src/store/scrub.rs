@@ -1,7 +1,7 @@
-//! Reads every object once a month, to find damage while upstream still has the file.
+//! Verifies every object once a month, to find damage while upstream still has the file.
 //!
-//! Keys are hashes, so they are evenly distributed. An object is due when the part of the month has passed that its key is of all keys. That
-//! spreads the work evenly without counting it, and a restart needs only the two numbers of a [`Round`].
+//! Keys are hashes and therefore evenly distributed. An object's position in the key space determines when in the month
+//! it is due. This spreads the work evenly, and only the two numbers in a [`Round`] must survive a restart.
 
 use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -15,26 +15,26 @@ use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 
-/// Every object is read once in this time.
+/// Duration of one pass over all objects.
 const ROUND: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Most bytes a second, when the machine was off and much is due.
+/// Maximum read rate in bytes per second. It matters when many objects are overdue, such as after downtime.
 const RATE_MAX: u64 = 4 * 1024 * 1024;
 
-/// How far it has come is recorded this often.
+/// Interval at which progress is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(10 * 60);
 
-/// After a start the scrub leaves the disk to others for so long.
+/// Delay before scrubbing begins, so that it does not compete with startup for the disk.
 const START_WAIT: Duration = Duration::from_secs(60);
 
-/// Longest sleep: objects come that are due earlier.
+/// Maximum sleep time, because a newly stored object can be due earlier than the one being waited for.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-/// How far a round has come.
+/// The progress of one pass over all objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Round {
     started: Timestamp,
-    /// The first key, as a number, that has not been read; `None` when all have.
+    /// The next key to verify, as a number, or `None` if the pass is complete.
     next: Option<u128>,
 }
 
@@ -43,22 +43,22 @@ impl Round {
         Self { started: now, next: Some(0) }
     }
 
-    /// When the key with this number has its turn.
+    /// Returns the time at which this key is due.
     fn due(&self, key: u128) -> Timestamp {
-        // As many 65536ths of the month as of all keys.
+        // The top 16 bits of the key select one of 65,536 time slots.
         let part = u32::try_from(key >> 112).unwrap_or(u32::MAX);
         self.started + ROUND / 65_536 * part
     }
 
-    /// The round that goes on at `now`: this one, until its month is over.
+    /// Returns the round in effect at `now`. A new round starts once this one is complete and its month has passed.
     fn at(self, now: Timestamp) -> Self {
         let over = self.next.is_none() && now.since(self.started) >= ROUND;
-        // It cannot have begun in the future: the clock was wrong then or is now.
+        // A start time in the future means that the clock is or was wrong, so start again.
         if over || self.started > now { Self::new(now) } else { self }
     }
 }
 
-/// The thread: until the store is closed or gone.
+/// Runs the scrub thread until the store is closed or dropped.
 pub(super) fn run(store: &Weak<Inner>, stop: &Receiver<()>) {
     tasks::lowest_priority();
     let mut wait = START_WAIT;
@@ -90,13 +90,14 @@ impl Store {
     }
 
     fn save_round(&self, round: &Round) {
-        // Objects that are not recorded are read again.
+        // Errors are ignored, because lost progress only causes objects to be verified again.
         if let Ok(bytes) = postcard::to_allocvec(round) {
             let _ = self.0.files.write_whole(&self.0.files.path("scrub"), &sealed(&bytes));
         }
     }
 
-    /// Reads the next object if it is due; says how long to wait then. `nap` sleeps, and says whether to stop.
+    /// Verifies the next object if it is due, and returns how long to wait before the next call. `nap` sleeps and
+    /// returns true if scrubbing should stop.
     fn scrub(&self, round: &mut Round, mut nap: impl FnMut(Duration) -> bool) -> Duration {
         let now = self.0.clock.now();
         if *round != round.at(now) {
@@ -111,7 +112,7 @@ impl Store {
         });
         let key = |entry: &Entry| u128::from_be_bytes(entry.key.0);
         let Some(entry) = found.filter(|entry| key(entry) >= from) else {
-            // Past the last one, which is no reason to end when the index cannot be read just now.
+            // No key is left, so the round is complete, unless the index could not be read.
             round.next = round.next.filter(|_| walked.is_err());
             return WAIT_MAX;
         };
@@ -131,7 +132,7 @@ impl Store {
             Ok(true)
         });
         match read {
-            // Told to stop: it has its turn again.
+            // The scrub was interrupted, so this object is verified again next time.
             Ok(false) => return Duration::ZERO,
             Ok(true) => {}
             Err(fault) => {
@@ -183,7 +184,7 @@ mod tests {
         let (mut napped, mut hours_with_work) = (Duration::ZERO, 0);
         for hour in 0..=30 * 24 {
             if hour % 100 == 0 {
-                // As a stop and a start would do.
+                // Simulate a restart.
                 store.close();
                 drop(store);
                 store = Store::open(crate::store::tests::options(&dir, &clock)).unwrap();
@@ -201,7 +202,7 @@ mod tests {
         }
         assert_eq!(store.load_round(), Round::new(start + ROUND), "the next round has begun");
         assert!(hours_with_work > 15, "the work was spread: {hours_with_work}");
-        // 19 whole ones, and of the damaged one nothing counts.
+        // Only the 19 intact objects count towards the rate limit.
         assert_eq!(napped, Duration::from_millis(100_000 * 1000 / RATE_MAX) * 19);
         store.settle();
         assert_eq!(store.usage().objects, 19);

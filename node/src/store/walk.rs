@@ -9,7 +9,7 @@ use super::{Blob, Entry, Store, blocking};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 
-/// Entries read at once by who reads all.
+/// Number of entries read per transaction when iterating over the whole index.
 const PAGE: usize = 256;
 
 /// The results of `verify`.
@@ -22,17 +22,17 @@ pub struct VerifyReport {
 }
 
 impl Store {
-    /// Each entry, in the order of their keys. Blocks for as long as it takes to read them.
+    /// Calls `each` for every entry, in key order. Blocks until all entries have been read.
     pub fn each(&self, each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
         self.settle();
         self.for_all(each)
     }
 
-    /// Tells the watcher of every entry. Blocks as [`Self::each`] does.
+    /// Reports every entry to the watcher. Blocks like [`Self::each`].
     pub fn tell_all(&self) -> Result<(), Fault> {
         let Some(watcher) = self.0.watcher.get() else { return Ok(()) };
         self.for_all(|entry| {
-            // It may have been removed since it was read.
+            // The entry may have been removed since it was read.
             let _order = self.order();
             if self.0.index.look_up(&entry.key).is_ok_and(|known| known.is_some()) {
                 watcher.stored(&entry);
@@ -41,14 +41,14 @@ impl Store {
         })
     }
 
-    /// Reads everything and drops what is damaged. `progress` gets the report so far after each object.
+    /// Verifies all objects and removes the damaged ones. Calls `progress` with the report so far after each object.
     pub async fn verify(&self, progress: impl Fn(&VerifyReport) + Send + 'static) -> Result<VerifyReport, Fault> {
         let store = self.clone();
         blocking("verify", move || {
             store.settle();
             let (mut report, mut whole) = (VerifyReport::default(), HashSet::new());
             store.for_all(|entry| {
-                // Most objects have two names.
+                // Most objects have two keys but need to be verified only once.
                 if whole.contains(&entry.object) {
                     return;
                 }
@@ -67,8 +67,8 @@ impl Store {
         .await
     }
 
-    /// Calls `each` with every entry that is on disk, but for those with a change that is not. The index is not kept from
-    /// reusing the room of old pages: nothing of it is held meanwhile. Blocks.
+    /// Calls `each` for every indexed entry that has no pending change. No transaction is open during the calls, so
+    /// redb can reuse freed pages. Blocks.
     pub(super) fn for_all(&self, mut each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
         let mut next = Some(0u128);
         while let Some(from) = next {

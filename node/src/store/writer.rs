@@ -16,8 +16,7 @@ const BATCH_WAIT: Duration = Duration::from_millis(50);
 /// How soon a batch that could not be written is tried again.
 const RETRY_WAIT: Duration = Duration::from_secs(2);
 
-/// The writer's thread: batches, and now and then statistics, until the store is closed or gone. Says whether all that
-/// look-ups see is on disk.
+/// Runs the writer thread until the store is closed or dropped. Returns whether the last batch was written.
 pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
     let mut batch = Vec::new();
     let mut failing = false;
@@ -67,7 +66,7 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
 }
 
 impl Store {
-    /// Writes a batch; false when it has to be tried again.
+    /// Writes a batch. Returns false if the batch must be retried.
     fn write(&self, batch: &[Change]) -> bool {
         match self.0.commit(batch) {
             Ok(()) => true,
@@ -78,13 +77,13 @@ impl Store {
         }
     }
 
-    /// Writes the statistics of what was used or confirmed since, so that a kill forgets at most the last minute.
+    /// Writes the statistics of recently used or revalidated entries, so that a crash loses at most a minute of them.
     pub(super) fn flush_touched(&self) {
         let now = self.0.clock.now();
         let touched: Vec<_> = {
             let mut touched = self.touched();
             let all = touched.values().cloned().map(Change::Touch).collect();
-            // `touch` will not note again what is in steady use.
+            // Keep recently used entries, because `touch` does not register an entry again while it is in constant use.
             touched.retain(|_, entry| now.since(entry.used_at()) <= TOUCH_EVERY);
             all
         };

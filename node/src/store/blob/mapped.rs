@@ -1,4 +1,4 @@
-//! A mapped file, and what of it has been checked.
+//! A memory-mapped file and the record of which of its ranges have been verified.
 
 use std::fs::File;
 use std::ops::Range;
@@ -14,24 +14,25 @@ use super::super::ranges::Ranges;
 use crate::os::clock::Timestamp;
 use crate::os::mapping::Mapping;
 
-/// After this long the file is looked at again before its bytes go out (it may have been cut, or left the page cache).
+/// After this interval, the file's state is checked again before serving, because the file may have been truncated or
+/// dropped from the page cache.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Bytes that were read from the disk and checked may be read from it again for so long without being checked anew. Nothing less
-/// than the hash tells that a disk has returned other bytes than it got, and the hash costs three times what sending them does.
+/// How long verified bytes can be reread from disk without being hashed again. Only the hash detects that a disk
+/// returns wrong data, but hashing costs three times as much as sending.
 pub(super) const TRUST: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Of longer ranges every one is looked for in the page cache.
+/// For files larger than this, every request checks that its range is in the page cache.
 pub(super) const SMALL: u64 = 64 * 1024;
 
 #[derive(Debug)]
 pub(super) struct Mapped {
     pub(super) mapping: Arc<Mapping>,
     pub(super) stamp: Stamp,
-    /// Groups' chaining values; empty for an object of one group.
+    /// The chaining value of each group.
     pub(super) values: Vec<ChainingValue>,
     pub(super) read: Mutex<Read>,
-    /// All of it has been checked, as it was written or as it was read.
+    /// Whether the whole file has been verified, either while it was written or while it was read.
     pub(super) all_checked: AtomicBool,
     pub(super) looked_at: AtomicU64,
     pub(super) damaged: AtomicBool,
@@ -41,11 +42,11 @@ pub(super) struct Mapped {
 #[derive(Debug, Default)]
 pub(super) struct Read {
     ranges: Ranges,
-    /// When the first of it was.
+    /// When the first of these ranges was verified.
     since: Timestamp,
 }
 
-/// The marks by which a file is still the one that was checked.
+/// The size and modification time of a file, used to detect changes after verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stamp {
     pub(super) size: u64,
@@ -72,8 +73,8 @@ impl Mapped {
         }
     }
 
-    /// Checked, still the file that was checked, and in the page cache: since when that is known. Takes a microsecond; a disk is not
-    /// touched.
+    /// If `range` is verified, unmodified and in the page cache, returns the time at which that was established. Takes
+    /// about a microsecond and does not access the disk.
     pub(super) fn is_ready(&self, range: &Range<u64>, now: Timestamp) -> Option<Timestamp> {
         if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.has_checked(range) {
             return None;
@@ -114,7 +115,8 @@ impl Mapped {
         }
     }
 
-    /// Brings the range back into the page cache, if it has been checked as it came from the file lately. Blocks.
+    /// Reloads `range` into the page cache if it was recently read from the unmodified file and verified. Returns
+    /// whether the range was reloaded. Blocks.
     pub(super) fn read_again(&self, range: &Range<u64>, now: Timestamp) -> bool {
         if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.was_checked_lately(range, now) {
             return false;

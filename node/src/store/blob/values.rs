@@ -1,4 +1,4 @@
-//! The chaining values of an object's groups, as they lie beside it.
+//! Loads the chaining values of an object's groups from the `.groups` file next to the object.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,11 +10,12 @@ use super::super::files::Files;
 use super::super::groups::{self, GROUP};
 use crate::store::Entry;
 
-/// The list beside the object, if its root is the object's name; made anew from the content when it is missing or torn.
+/// Returns the stored chaining values if their root matches the object's hash. A missing or damaged list is recomputed
+/// from the content. Returns `None` if the content is unreadable or does not match either.
 pub(super) fn load_values(files: &Files, entry: &Entry, file: &File) -> Option<Vec<ChainingValue>> {
     let count = usize::try_from(groups::count(entry.size)).ok()?;
     if count == 1 {
-        // One group: its name is the plain hash, its chaining value has to be made from right content.
+        // An object of one group has no stored list. Verify its plain hash, then compute its chaining value.
         let mut bytes = vec![0; usize::try_from(entry.size).ok()?];
         file.read_exact_at(&mut bytes, 0).ok()?;
         return (blake3::hash(&bytes).as_bytes() == &entry.object.0).then(|| vec![groups::chaining_value(0, &bytes)]);
@@ -35,7 +36,7 @@ pub(super) fn read_values(path: &Path) -> Option<Vec<ChainingValue>> {
     rest.is_empty().then(|| values.to_vec())
 }
 
-/// Of all its groups, as the file has them now. Blocks.
+/// Computes the chaining value of every group in the first `len` bytes of the file. Blocks.
 pub(in crate::store) fn hash_file(file: &File, len: u64) -> Option<Vec<ChainingValue>> {
     let mut buffer = vec![0; usize::try_from(GROUP).ok()?];
     (0..groups::count(len))

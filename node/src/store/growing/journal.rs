@@ -1,4 +1,4 @@
-//! Records the received ranges of a download beside it, so that it can be taken up after a restart.
+//! Records the received ranges of a download in a journal file, so that the download can be resumed after a restart.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,10 +23,10 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::store::Store;
 
-/// Bytes between two records of what is there, at least.
+/// Minimum number of new bytes between two journal updates.
 pub(super) const JOURNAL_EVERY: u64 = 8 * 1024 * 1024;
 
-/// Time between two such records, at least: for each all that has come is synced.
+/// Minimum time between two journal updates, each of which syncs all received data.
 pub(super) const JOURNAL_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
@@ -41,22 +41,23 @@ struct Journal {
     present: Ranges,
 }
 
-/// Tells whether a file still has what had come. It stands behind the [`Journal`]; earlier versions wrote none, and do not look there.
+/// A checksum of the received data, used to detect damage before resuming. It is stored after the [`Journal`], where
+/// earlier versions neither write nor read anything.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct CheckSum {
-    /// Whole groups from the beginning of the file of which only the chaining values are hashed: they are known while it comes.
+    /// Number of leading groups that are represented by their chaining values, which the download has already computed.
     groups: usize,
     hash: [u8; 32],
 }
 
 impl CheckSum {
-    /// Of the values of the first groups, and of all bytes that are there behind them.
+    /// Hashes the chaining values of the leading groups, followed by all received bytes after those groups.
     fn of(file: &File, values: &[ChainingValue], present: &Ranges) -> io::Result<Self> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(values.as_flattened());
         let (mut at, mut buffer) = (values.len() as u64 * GROUP, Vec::new());
         while let Some(part) = present.next(at) {
-            // At most a group.
+            // Read at most one group at a time.
             buffer.resize(usize::try_from((part.end - part.start).min(GROUP)).unwrap_or(0), 0);
             file.read_exact_at(&mut buffer, part.start)?;
             hasher.update(&buffer);
@@ -73,7 +74,7 @@ impl CheckSum {
 }
 
 impl Growing {
-    /// Takes up what an earlier run or download has left, if the disk still has it as it came. Blocks while that is read.
+    /// Resumes an interrupted download if its data on disk is intact. Blocks while the data is verified.
     pub(in crate::store) fn take_up(store: &Store, key: KeyHash) -> Option<Arc<Self>> {
         let in_hand = store.take_in_hand(key);
         let bytes = fs::read(store.files().journal(&key)).ok()?;
@@ -101,18 +102,18 @@ impl Growing {
         Some(Self::new(store, plan, made.into(), journal.present, in_hand))
     }
 
-    /// Is there so much more than what has been recorded that it is worth a record?
+    /// Returns whether enough data has arrived and enough time has passed to justify a journal update.
     pub fn is_record_due(&self) -> bool {
         let last = Timestamp(self.journalled_at.load(Ordering::Relaxed));
         self.present_bytes() >= self.journalled.load(Ordering::Relaxed) + JOURNAL_EVERY
             && self.store.clock().now().since(last) >= JOURNAL_PAUSE
     }
 
-    /// Records what is there, so that it can be taken up after a kill. Without a record it cannot be: no reason to end the download.
-    /// Blocks as long as the disk takes.
+    /// Syncs the received data and updates the journal, so that the download can be resumed after a crash. A failed
+    /// journal write is ignored, because it only prevents resuming. Blocks.
     ///
     /// # Errors
-    /// The received bytes could not be synced.
+    /// Fails if the received data cannot be synced.
     pub fn record(&self) -> Result<(), Fault> {
         self.journalled_at.store(self.store.clock().now().0, Ordering::Relaxed);
         let synced = self.sync()?;
@@ -120,9 +121,9 @@ impl Growing {
         Ok(())
     }
 
-    /// Records what is there, to be taken up later. Blocks.
+    /// Stops accepting data and writes the journal, so that the download can be resumed later. Blocks.
     pub fn suspend(&self) -> Result<(), Fault> {
-        // Only the one that takes it up may write.
+        // From now on, only the download that resumes this file is allowed to write to it.
         *self.writable.lock() = Err(Fault::internal("received data after the end of the download"));
         if self.present_bytes() == 0 || self.ended.load(Ordering::Relaxed) {
             self.discard();
@@ -135,14 +136,15 @@ impl Growing {
         self.write_journal(self.sync()?)
     }
 
-    /// Returns the ranges that are on disk for certain: bytes that arrive during the sync are for the next time.
+    /// Syncs the file and returns the ranges that are now durable, which exclude bytes that arrived during the sync.
     pub(super) fn sync(&self) -> Result<Ranges, Fault> {
         let present = self.present().clone();
         self.sync_data()?;
         Ok(present)
     }
 
-    /// The thread that hashes and the end of the download may do so at the same time: the record of more stays.
+    /// Writes the journal. The hashing thread and the end of the download can call this concurrently; the journal that
+    /// covers more bytes is kept.
     pub(super) fn write_journal(&self, present: Ranges) -> Result<(), Fault> {
         let bytes_present = present.bytes();
         let error = |e: io::Error| Fault::disk("writing a journal", &e);
@@ -164,7 +166,7 @@ impl Growing {
         };
         let bytes = postcard::to_allocvec(&(journal, check_sum)).map_err(|e| Fault::internal(e.to_string()))?;
         let journal = self.store.files().write_new(&sealed(&bytes)).map_err(error)?;
-        // Until it has its name nobody may begin another download under it.
+        // Hold the lock until the journal is renamed, so that no other download of this key can start in between.
         let mut partials = self.store.partials();
         if !self.has_its_name() || bytes_present < self.journalled.load(Ordering::Relaxed) {
             journal.remove();

@@ -1,4 +1,4 @@
-//! From bytes to an object: they are hashed as they come, compared when they are all there, and published.
+//! Turns a download into an object: hashes the data as it arrives, verifies the complete content, and publishes it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,8 @@ impl Growing {
         self.hash_until(&mut self.hashing(), self.front.load(Ordering::Acquire))
     }
 
-    /// The same, where these parts have just been written at `offset`: what is still at hand is not read back. Blocks.
+    /// Hashes complete groups after `parts` have been written at `offset`. Uses the buffers where possible to avoid
+    /// reading the data back. Blocks.
     pub fn hash_written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let mut hashing = self.hashing();
         self.hash_until(&mut hashing, self.front.load(Ordering::Acquire).min(offset))?;
@@ -31,7 +32,8 @@ impl Growing {
         Ok(())
     }
 
-    /// All bytes are there: the object's name. Blocks. `WrongDigest` has no host: the caller knows it.
+    /// Finishes hashing a complete download, verifies its expected digest and returns the object's hash. The host in a
+    /// `WrongDigest` error is left empty for the caller to fill in. Blocks.
     pub fn seal(&self, total: u64) -> Result<ObjectId, Fault> {
         if self.missing(0..total).is_some() {
             return Err(Fault::internal("a download was sealed before its end"));
@@ -63,7 +65,7 @@ impl Growing {
         Ok(object)
     }
 
-    /// Reads whole groups back and hashes them, up to this offset at most.
+    /// Reads back and hashes the complete groups that end at or before `end`.
     fn hash_until(&self, hashing: &mut Hashing, end: u64) -> Result<(), Fault> {
         while hashing.end() + GROUP <= end {
             self.hash_group(hashing, GROUP)?;
@@ -76,14 +78,14 @@ impl Growing {
         read.map_err(|e| Fault::disk("reading a download", &e))
     }
 
-    /// Makes a sealed file an object. Look-ups see it at once; the index on disk names it only when the file and its folder
-    /// have been synced, which goes on behind, so that a slow disk holds nobody. After a crash in between it is as if
-    /// it had never been stored, or it is found by the scan and checked like all others.
+    /// Publishes a sealed download as an object. Blocks.
     ///
-    /// An object without a name, because a newer download has taken it or nobody is to find it, is whole all the same:
-    /// it has an entry that no look-up sees.
+    /// Lookups see the object immediately. The file and its directory are synced in the background, so that a slow disk
+    /// delays no client, and only then is the entry written to the index. After a crash in between, the object is
+    /// either lost or found by the scan and verified like any other.
     ///
-    /// Blocks.
+    /// If the download was discarded or replaced by a newer one, its content is still valid, but the returned entry is
+    /// not visible to lookups.
     pub fn publish(self: &Arc<Self>) -> Result<Arc<Entry>, Fault> {
         let (entry, named) = self.publish_now().inspect_err(|fault| self.store.note(Some(fault)))?;
         if named {
@@ -92,7 +94,7 @@ impl Growing {
         Ok(entry)
     }
 
-    /// The entry, and whether look-ups see it.
+    /// Publishes the object without syncing it. Returns the entry and whether it is visible to lookups.
     pub(in crate::store) fn publish_now(&self) -> Result<(Arc<Entry>, bool), Fault> {
         let sealed = *self.sealed.lock();
         let (object, total) = sealed.ok_or_else(|| Fault::internal("a download was published before it was sealed"))?;
@@ -106,14 +108,14 @@ impl Growing {
         if !self.has_its_name() {
             return Ok((entry, false));
         }
-        // With all that hashing took: this may wait for the disk for long.
+        // Free the hashing state now, because the download may wait a long time in the sync queue.
         let values = std::mem::take(&mut *self.hashing()).values;
         if values.len() > 1 {
             let write = || files.write_whole(&files.values(&object), values.as_flattened());
             self.store.with_room(write).map_err(error)?;
         }
         let copy = self.store.with_room(|| files.write_new_entry(&entry)).map_err(error)?;
-        // From here until look-ups see the entry nobody may delete an object of this name.
+        // Prevent the deletion of an object with this hash until the entry is visible to lookups.
         let naming = self.store.naming();
         let mut partials = self.store.partials();
         if !self.has_its_name() {
@@ -121,21 +123,23 @@ impl Growing {
             return Ok((entry, false));
         }
         copy.replace(&files.entry(&object, &entry.key)).map_err(error)?;
-        // Also over an identical object that may have rotted: these bytes have just been hashed.
+        // Replace any existing object with this hash. That file could be corrupt, whereas this data has just been
+        // hashed.
         fs::rename(files.partial(&self.plan.key), &path).map_err(error)?;
         let _ = fs::remove_file(files.journal(&self.plan.key));
         partials.remove(&self.plan.key);
         drop(partials);
         self.ended.store(true, Ordering::Relaxed);
         let blob = mapping.and_then(|m| Blob::fresh(object, m, values, self.store.clock()));
-        // From now on it counts as an object. For a moment it does not count at all, rather than twice, which might evict something.
+        // Release the reservation before the object is counted. Briefly counting it twice could cause a needless
+        // eviction.
         self.store.shrink(self.claimed.swap(0, Ordering::Relaxed));
         self.store.announce(&entry, blob);
         drop(naming);
         Ok((entry, true))
     }
 
-    /// Returns the folder of the object.
+    /// Returns the directory that contains the object.
     pub(in crate::store) fn folder(&self, entry: &Entry) -> PathBuf {
         self.store.files().object(&entry.object).parent().map_or_else(PathBuf::new, Path::to_owned)
     }

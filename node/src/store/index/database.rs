@@ -1,6 +1,6 @@
-//! The file of the index. redb trusts a file that was closed cleanly, and may panic where a page makes no sense. Either that or an error that
-//! no sound file gives means damage: the file is set aside, an empty one takes its place at once, and whoever opened the index is told to
-//! fill it.
+//! Opens the index file and recovers from damage. redb trusts a file that was closed cleanly and can panic on an
+//! invalid page. A panic, or an error that an intact file cannot cause, is treated as damage: the file is moved aside
+//! and replaced with an empty one, which the store then rebuilds.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,16 +17,16 @@ use crate::fault::{Cause, Fault};
 
 pub(super) const ENTRIES: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("entries.1");
 
-/// Object → how many keys name it, and its length.
+/// Maps each object to its reference count and its size in bytes.
 pub(super) const OBJECTS: TableDefinition<'_, &[u8; 32], (u32, u64)> = TableDefinition::new("objects.1");
 
-/// Number of objects, bytes of objects.
+/// Stores the number of objects and their total size in bytes.
 pub(super) const TOTALS: TableDefinition<'_, &str, u64> = TableDefinition::new("totals.1");
 
-/// redb's own page cache; its default of 1 GiB is not for us.
+/// Size of redb's page cache. Its default of 1 GiB is too large for a node.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
-/// The open file. To let go of one with which something is wrong may make redb panic, too.
+/// An open database. The wrapper catches the panic that redb can raise when it closes a damaged file.
 #[derive(Debug)]
 pub(super) struct Open(Option<Database>);
 
@@ -47,8 +47,8 @@ impl Drop for Open {
 }
 
 impl Index {
-    /// Does something with the file. Where that is damaged, an empty one takes its place, while `held` keeps others from writing, and it
-    /// is done with that.
+    /// Runs `work` on the database. If the file is damaged, replaces it with an empty one and runs `work` again. The
+    /// guard that `held` returns excludes writers during the replacement.
     pub(super) fn with_db<T, G>(
         &self,
         mut work: impl FnMut(&Database) -> Result<T, redb::Error>,
@@ -68,7 +68,7 @@ impl Index {
         caught(|| work(db.database()?)).map_err(fault)
     }
 
-    /// Sets a damaged file aside, unless somebody has done so already.
+    /// Replaces a damaged file with an empty one, unless another thread has already done so.
     pub(super) fn replace(&self, damaged: Arc<Open>, why: &redb::Error) {
         let mut db = self.db();
         if db.take_if(|db| Arc::ptr_eq(db, &damaged)).is_some() {
@@ -78,7 +78,7 @@ impl Index {
         }
     }
 
-    /// Another folder has come in the place of that of the file: opens what lies there.
+    /// Reopens the index after the cache directory has been replaced.
     pub(in crate::store) fn move_in(&self) {
         let _nobody_writes = self.committing();
         let mut db = self.db();
@@ -88,10 +88,10 @@ impl Index {
         self.open_again(&mut db);
     }
 
-    /// After a failed write: closes the file and opens it again. When somebody is reading, the next failure does it.
+    /// Reopens the database after a failed write. If it is being read, reopening is deferred until the next failure.
     pub(super) fn open_anew(&self) {
         let mut db = self.db();
-        // Its lock on the file has to go first.
+        // The old handle must release its file lock first.
         match db.take().map(Arc::try_unwrap) {
             Some(Err(in_use)) => return *db = Some(in_use),
             Some(Ok(failed)) => drop(failed),
@@ -124,7 +124,7 @@ pub(super) fn fault(error: redb::Error) -> Fault {
     }
 }
 
-/// Does no sound file give this error? That it cannot be written, or has failed before, says nothing of what is in it.
+/// Returns whether the error indicates a damaged file. A full disk or an earlier failure does not imply damage.
 pub(super) fn is_damage(error: &redb::Error) -> bool {
     match error {
         redb::Error::Io(error) => {
@@ -136,13 +136,13 @@ pub(super) fn is_damage(error: &redb::Error) -> bool {
     }
 }
 
-/// Runs redb, which panics when a page makes no sense, and returns that as an error.
+/// Runs `work` and converts a panic, which redb raises on an invalid page, into an error.
 pub(super) fn caught<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, redb::Error> {
     let done = catch_unwind(AssertUnwindSafe(work));
     done.unwrap_or_else(|_| Err(redb::Error::Corrupted("a database page is invalid".into())))
 }
 
-/// An older file that was set aside before goes.
+/// Moves a damaged index file aside, replacing any file that was moved aside earlier.
 pub(super) fn set_aside(path: &Path, why: &redb::Error) {
     let aside = path.with_extension("redb.unusable");
     let renamed = std::fs::rename(path, &aside);
@@ -156,7 +156,7 @@ pub(super) fn set_aside(path: &Path, why: &redb::Error) {
     }
 }
 
-/// Opens the file, or an empty one in its place; says whether that was so.
+/// Opens the database, replacing an unusable file with an empty one. Also returns whether the file was replaced.
 pub(super) fn open_or_replace(
     path: &Path,
     is_of_no_use: impl Fn(&redb::Error) -> bool,
@@ -170,13 +170,13 @@ pub(super) fn open_or_replace(
     }
 }
 
-/// The file, how many objects it knows, and how many bytes they have.
+/// The database, its number of objects, and their total size in bytes.
 type Opened = (Arc<Open>, u64, u64);
 
 fn open_database(path: &Path) -> Result<Opened, redb::Error> {
     caught(|| {
         let db = Database::builder().set_cache_size(CACHE_BYTES).create(path)?;
-        // An existing one is only read: it can be opened where the disk is full.
+        // Do not write to an existing database, so that it can be opened on a full disk.
         let (objects, bytes) = match totals(&db.begin_read()?) {
             Ok(totals) => totals,
             Err(redb::Error::TableDoesNotExist(_)) => {
@@ -193,7 +193,7 @@ fn open_database(path: &Path) -> Result<Opened, redb::Error> {
     })
 }
 
-/// Number of objects, bytes of objects.
+/// Returns the number of objects and their total size in bytes.
 pub(super) fn totals(read: &ReadTransaction) -> Result<(u64, u64), redb::Error> {
     let totals = read.open_table(TOTALS)?;
     let total = |name| Ok::<_, redb::Error>(totals.get(name)?.map_or(0, |v| v.value()));

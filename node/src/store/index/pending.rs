@@ -1,4 +1,5 @@
-//! Changes that are not on disk yet. Look-ups see them, and what they add counts as used.
+//! Changes that have not been written to the index yet. Lookups see them, and their objects count towards the cache
+//! size.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,14 +8,14 @@ use super::super::ObjectId;
 use super::super::object::Entry;
 use crate::content::KeyHash;
 
-/// See the module head. Each answer takes the same time however many changes wait: every download asks.
+/// The set of unwritten changes. Lookups and totals take constant time, because every download queries them.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     /// `None` for a key that is being removed.
     changes: HashMap<KeyHash, Option<Arc<Entry>>>,
-    /// The objects that the entries name.
+    /// The objects that pending entries refer to.
     objects: HashMap<ObjectId, Waiting>,
-    /// Bytes of those that are not on disk.
+    /// Total size of the objects that are not in the on-disk index.
     new_bytes: u64,
 }
 
@@ -22,12 +23,12 @@ pub(super) struct Pending {
 struct Waiting {
     names: usize,
     size: u64,
-    /// The index on disk has it already, by whatever name.
+    /// Whether the on-disk index already has this object under any key.
     is_on_disk: bool,
 }
 
 impl Pending {
-    /// `is_on_disk` is of use only where nothing here names the object yet.
+    /// Adds a pending entry. `is_on_disk` is ignored if another pending entry already refers to the object.
     pub(super) fn put(&mut self, entry: Arc<Entry>, is_on_disk: bool) {
         let waiting = self.objects.entry(entry.object).or_insert_with(|| {
             self.new_bytes += if is_on_disk { 0 } else { entry.size };
@@ -43,13 +44,13 @@ impl Pending {
         self.no_longer_names(old.flatten());
     }
 
-    /// The change is on disk.
+    /// Drops the pending change for a key, normally because it has been written.
     pub(super) fn forget(&mut self, key: &KeyHash) {
         let old = self.changes.remove(key);
         self.no_longer_names(old.flatten());
     }
 
-    /// The index on disk has come to know an object, or has forgotten it.
+    /// Records that an object was added to or removed from the on-disk index.
     pub(super) fn is_on_disk(&mut self, object: &ObjectId, is_on_disk: bool) {
         if let Some(waiting) = self.objects.get_mut(object)
             && std::mem::replace(&mut waiting.is_on_disk, is_on_disk) != is_on_disk
@@ -71,7 +72,7 @@ impl Pending {
         }
     }
 
-    /// `Some(None)`: it is being removed.
+    /// Returns the pending change for a key. `Some(None)` is a pending removal.
     pub(super) fn get(&self, key: &KeyHash) -> Option<&Option<Arc<Entry>>> {
         self.changes.get(key)
     }
@@ -88,12 +89,12 @@ impl Pending {
         self.changes.iter().filter(|(_, entry)| entry.is_none()).map(|(key, _)| key)
     }
 
-    /// Does any of the entries name this object?
+    /// Returns whether any pending entry refers to this object.
     pub(super) fn names(&self, object: &ObjectId) -> bool {
         self.objects.contains_key(object)
     }
 
-    /// Bytes of the objects that are not on disk yet, each once whatever its names.
+    /// Returns the total size of the objects that are not in the on-disk index, counting each object once.
     pub(super) fn new_bytes(&self) -> u64 {
         self.new_bytes
     }

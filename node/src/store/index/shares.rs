@@ -1,5 +1,6 @@
-//! The shares of the store's room: distributions, container images, Python packages, OSTree. Only the last three are summed up in the index: the rest
-//! is the first, also in an index that an earlier version has written.
+//! Disk usage by content type: distributions, container images, Python packages and OSTree. The index stores totals
+//! only for the last three. The remainder counts as distributions, which also works for an index written by an earlier
+//! version.
 
 use redb::{ReadableTable, Table};
 
@@ -18,12 +19,12 @@ pub enum Share {
     Ostree,
 }
 
-/// Those that are summed up, with their names in the index, which never change.
+/// The content types that have a stored total, with their keys in the index. The keys must never change.
 const COUNTED: [(Share, &str); 3] =
     [(Share::Images, "bytes images"), (Share::Python, "bytes python"), (Share::Ostree, "bytes ostree")];
 
 impl Share {
-    /// In the words of `status`.
+    /// Returns the label that `status` prints.
     pub fn word(self) -> &'static str {
         match self {
             Self::Distributions => "distributions",
@@ -33,7 +34,7 @@ impl Share {
         }
     }
 
-    /// Of what was stored under this URL.
+    /// Returns the content type of an object stored under this URL.
     pub fn of(url: &str) -> Self {
         match Url::parse(url).ok().and_then(|url| classify(&url).family) {
             Some(Family::Containers) => Self::Images,
@@ -56,7 +57,7 @@ impl Changed {
         }
     }
 
-    /// The new sums.
+    /// Applies the changes to the stored totals and returns the new totals.
     pub(super) fn write(&self, totals: &mut Table<'_, &str, u64>) -> Result<Sums, redb::Error> {
         let mut sums = sums(totals)?;
         for (((_, name), change), sum) in COUNTED.iter().zip(self.0).zip(&mut sums) {
@@ -79,14 +80,14 @@ fn sums(totals: &impl ReadableTable<&'static str, u64>) -> Result<Sums, redb::Er
 }
 
 impl Index {
-    /// Looks up the sums that an earlier run has left.
+    /// Loads the totals that an earlier run stored.
     pub(super) fn read_shares(&self) {
         if let Ok(sums) = self.read(|read| sums(&read.open_table(TOTALS)?)) {
             *self.shares.lock() = sums;
         }
     }
 
-    /// Bytes on disk, by what they are.
+    /// Returns the disk usage of each content type, in bytes.
     pub(in crate::store) fn shares(&self) -> Vec<(Share, u64)> {
         let sums = *self.shares.lock();
         let rest = self.bytes().saturating_sub(sums.iter().sum());
