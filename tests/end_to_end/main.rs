@@ -33,6 +33,7 @@ mod ostree;
 mod packages;
 mod page;
 mod prefetch;
+mod read_ahead;
 mod redirected;
 mod registries;
 mod repositories;

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
@@ -81,6 +81,9 @@ struct Shared {
     seen: Mutex<Vec<Seen>>,
     released: (Mutex<bool>, Condvar),
     down: AtomicBool,
+    connections: AtomicUsize,
+    connections_max: AtomicUsize,
+    refused: AtomicUsize,
 }
 
 impl Page {
@@ -148,6 +151,9 @@ impl Origin {
             seen: Mutex::default(),
             released: (Mutex::new(false), Condvar::new()),
             down: AtomicBool::new(false),
+            connections: AtomicUsize::new(0),
+            connections_max: AtomicUsize::new(usize::MAX),
+            refused: AtomicUsize::new(0),
         }));
         let served = origin.clone();
         std::thread::spawn(move || {
@@ -234,8 +240,30 @@ impl Origin {
         self.0.seen.lock().unwrap().iter().filter(|seen| seen.path.ends_with(suffix)).map(|seen| seen.sent).sum()
     }
 
+    /// Responds with 503 on every connection beyond this number, and closes it.
+    pub fn limit_connections(&self, max: usize) {
+        self.0.connections_max.store(max, Ordering::SeqCst);
+    }
+
+    /// Returns the number of connections that were over the limit.
+    pub fn refused(&self) -> usize {
+        self.0.refused.load(Ordering::SeqCst)
+    }
+
     fn serve(&self, stream: impl Read + Write) {
         let mut reader = BufReader::new(stream);
+        let Shared { connections, connections_max, refused, .. } = &*self.0;
+        let one_more = |open| (open < connections_max.load(Ordering::SeqCst)).then_some(open + 1);
+        if connections.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_ok() {
+            self.serve_requests(reader);
+            connections.fetch_sub(1, Ordering::SeqCst);
+        } else if read_request(&mut reader).is_some() {
+            refused.fetch_add(1, Ordering::SeqCst);
+            let _ = reader.get_mut().write_all(b"HTTP/1.1 503 Busy\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
+        }
+    }
+
+    fn serve_requests(&self, mut reader: BufReader<impl Read + Write>) {
         while let Some(mut seen) = read_request(&mut reader) {
             if self.0.down.load(Ordering::SeqCst) {
                 return;

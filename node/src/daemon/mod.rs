@@ -69,6 +69,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         name: parts.config.name.clone(),
         clock: parts.clock.clone(),
         hosts: Hosts::default(),
+        read_ahead: Default::default(),
     });
     let front = front.zip(Front::new(door.clone(), &parts.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));

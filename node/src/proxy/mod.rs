@@ -13,6 +13,7 @@ mod elsewhere;
 mod operator;
 mod pass;
 pub mod range;
+pub mod read_ahead;
 mod reply;
 mod rescue;
 mod select;

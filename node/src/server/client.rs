@@ -29,13 +29,16 @@ use super::fast_path::{End, FastPath};
 use super::meter::{Meter, What};
 use super::pages::{self, Operations};
 use super::patience::HeadTimer;
+use super::pipeline::Pipeline;
 use super::redirected::Hosts;
+use super::tap::Tap;
 use crate::config;
 use crate::family::client_of;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Clock;
 use crate::os::sendfile::{Outbox, SendfileStream};
 use crate::os::{net, tasks};
+use crate::proxy::read_ahead::Slots;
 use crate::proxy::{Caller, Content, LineRef, Proxy, Reply};
 use crate::repository::Configured;
 use crate::telemetry::{Outcome, Subject, Telemetry};
@@ -88,6 +91,7 @@ pub struct ClientService {
     pub name: String,
     pub clock: Clock,
     pub hosts: Hosts,
+    pub read_ahead: Slots,
 }
 
 impl ClientService {
@@ -173,8 +177,9 @@ impl ClientService {
                 return;
             }
         }
-        let asker = client.clone();
-        let service = service_fn(move |request| client.answer(request));
+        let pipeline = Pipeline::new(client.clone());
+        let tap = Tap::new(stream, pipeline.clone());
+        let service = service_fn(|request| pipeline.answer(request));
         let connection = http1::Builder::new()
             .timer(HeadTimer::new(crowd.clone()))
             .title_case_headers(true)
@@ -182,7 +187,7 @@ impl ClientService {
             .header_read_timeout(HEAD_PATIENCE)
             .max_buf_size(HEAD_BYTES_MAX)
             .max_headers(HEADERS_MAX)
-            .serve_connection(TokioIo::new(stream), service)
+            .serve_connection(TokioIo::new(tap.clone()), service)
             .with_upgrades();
         let mut connection = std::pin::pin!(connection);
         let (mut was_told, mut last_chance) = (false, None);
@@ -192,8 +197,14 @@ impl ClientService {
                 last_chance = Some(Box::pin(tokio::time::sleep(LAST_CHANCE)));
             }
             let so_far = connection.as_mut().poll(cx);
+            if so_far.is_pending() && !was_told {
+                if tap.poll_disconnect(cx).is_ready() {
+                    return Poll::Ready(Ok(()));
+                }
+                pipeline.start_queued(cx);
+            }
             let Some(chance) = last_chance.as_mut().filter(|_| so_far.is_pending()) else { return so_far };
-            if asker.is_active.load(Ordering::Relaxed) || chance.as_mut().poll(cx).is_ready() {
+            if client.is_active.load(Ordering::Relaxed) || chance.as_mut().poll(cx).is_ready() {
                 last_chance = None;
                 connection.as_mut().graceful_shutdown();
                 return connection.as_mut().poll(cx);
@@ -235,7 +246,7 @@ impl Client {
     }
 
     /// A hit in the table of hot objects needs no future of its own.
-    fn answer_at_once(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Response<ReplyBody>> {
+    pub(super) fn answer_at_once(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Response<ReplyBody>> {
         let line = LineRef::of(request.method(), request.uri(), request.headers()).filter(|_| self.permitted)?;
         let now = self.service.clock.now();
         let found = self.service.proxy.at_once(line, now)?;
@@ -251,16 +262,26 @@ impl Client {
             *request.uri_mut() = uri;
             request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
         }
+        let (meter, names_keep_alive) = (self.meter(&request), names_keep_alive(request.headers()));
+        let (reply, meter) = self.reply(request.map(Some), meter).await;
+        respond(reply, meter, names_keep_alive)
+    }
+
+    pub(super) fn meter<B>(self: &Arc<Self>, request: &Request<B>) -> Meter {
         let field = |name| request.headers().get(name).cloned();
-        let mut meter = Meter::start(&self, self.service.clock.now(), request.method(), field);
+        let mut meter = Meter::start(self, self.service.clock.now(), request.method(), field);
         // The log also has addresses that name nothing: people look there for mistyped ones.
         meter.names(What::Text(request.uri().to_string()), Subject::Other);
+        meter
+    }
+
+    /// Handles a request. A request that is read ahead has no body.
+    pub(super) async fn reply(&self, request: Request<Option<Incoming>>, mut meter: Meter) -> (Reply, Meter) {
         let head_only = request.method() == Method::HEAD;
-        let names_keep_alive = names_keep_alive(request.headers());
         let is_connect = request.method() == Method::CONNECT;
         let service = &self.service;
         let mut reply = match self.permitted {
-            true => service.route(request, &self, &mut meter).await.unwrap_or_else(|fault| {
+            true => service.route(request, self, &mut meter).await.unwrap_or_else(|fault| {
                 service.telemetry.failed(service.clock.now(), meter.what(), &fault);
                 Reply::fault(&fault, "this request", &service.name)
             }),
@@ -273,7 +294,7 @@ impl Client {
             // Further bytes were meant for the tunnel and are not to be read as requests.
             reply.fields.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        respond(reply, meter, names_keep_alive)
+        (reply, meter)
     }
 }
 
@@ -287,7 +308,7 @@ fn take_user(uri: &Uri) -> Option<(Uri, HeaderValue)> {
     Some((Uri::from_parts(parts).ok()?, HeaderValue::try_from(format!("Basic {credentials}")).ok()?))
 }
 
-fn respond(reply: Reply, mut meter: Meter, names_keep_alive: bool) -> Response<ReplyBody> {
+pub(super) fn respond(reply: Reply, mut meter: Meter, names_keep_alive: bool) -> Response<ReplyBody> {
     meter.answered(&reply);
     let mut response = Response::new(ReplyBody::new(reply.content, meter));
     if reply.outcome == Outcome::Tunnel {
@@ -305,7 +326,7 @@ fn respond(reply: Reply, mut meter: Meter, names_keep_alive: bool) -> Response<R
     response
 }
 
-fn names_keep_alive(fields: &HeaderMap) -> bool {
+pub(super) fn names_keep_alive(fields: &HeaderMap) -> bool {
     needs_keep_alive_field(|name| fields.get(name).map(HeaderValue::as_bytes))
 }
 

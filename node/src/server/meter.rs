@@ -24,6 +24,7 @@ pub(super) struct Meter {
     bytes: u64,
     fault: Option<&'static str>,
     ended: bool,
+    is_suspended: bool,
     line: Option<Box<ForLine>>,
 }
 
@@ -67,8 +68,19 @@ impl Meter {
             bytes: 0,
             fault: None,
             ended: false,
+            is_suspended: false,
             line,
         }
+    }
+
+    /// Prevents the request from being counted or logged: its turn has not come yet, or it will be retried.
+    pub(super) fn suspend(&mut self) {
+        self.is_suspended = true;
+    }
+
+    /// Counts the request again, as one whose turn came at `started`.
+    pub(super) fn resume(&mut self, started: Timestamp) {
+        (self.is_suspended, self.started) = (false, started);
     }
 
     pub(super) fn names(&mut self, what: What, subject: Subject) {
@@ -143,6 +155,9 @@ impl Meter {
 
 impl Drop for Meter {
     fn drop(&mut self) {
+        if self.is_suspended {
+            return;
+        }
         let service = &self.client.service;
         service.telemetry.ended(self.outcome, self.subject, !self.ended, self.fault);
         if !matches!(self.outcome, Outcome::Own | Outcome::Denied) {

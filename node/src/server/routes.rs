@@ -33,7 +33,7 @@ use crate::upstream::Patience;
 impl ClientService {
     pub(super) async fn route(
         &self,
-        request: Request<Incoming>,
+        request: Request<Option<Incoming>>,
         client: &Client,
         meter: &mut Meter,
     ) -> Result<Reply, Fault> {
@@ -139,7 +139,7 @@ impl ClientService {
     /// A file of the repository whose mirrors a list names, or the mirrors.
     async fn serve_list(
         &self,
-        request: Request<Incoming>,
+        request: Request<Option<Incoming>>,
         list: &Url,
         rest: &str,
         meter: &mut Meter,
@@ -164,7 +164,7 @@ impl ClientService {
     /// A file above the repository that the client uses, or one of a host whose name has no domain.
     async fn forward_above(
         &self,
-        request: Request<Incoming>,
+        request: Request<Option<Incoming>>,
         client: &Client,
         path: &str,
         meter: &mut Meter,
@@ -180,17 +180,17 @@ impl ClientService {
         Ok(self.forward(request, url, named, meter).await)
     }
 
-    async fn forward(&self, request: Request<Incoming>, url: Url, named: Named, meter: &mut Meter) -> Reply {
+    async fn forward(&self, request: Request<Option<Incoming>>, url: Url, named: Named, meter: &mut Meter) -> Reply {
         if let Some(repo) = self.repos.of_root(&named.key) {
             self.operations.freshen(&repo).await;
         }
         let (asked, body) = asked(request, url, named, meter);
-        let has_body = !hyper::body::Body::is_end_stream(&body);
-        self.proxy.answer(asked, has_body.then(|| Upload::new(body).boxed_unsync())).await
+        let body = body.filter(|body| !hyper::body::Body::is_end_stream(body));
+        self.proxy.answer(asked, body.map(|body| Upload::new(body).boxed_unsync())).await
     }
 
     /// CONNECT: to permitted ports, uncached.
-    async fn tunnel(&self, request: Request<Incoming>, host: &str, port: u16) -> Result<Reply, Fault> {
+    async fn tunnel(&self, request: Request<Option<Incoming>>, host: &str, port: u16) -> Result<Reply, Fault> {
         if !self.clients.connect_ports.contains(&port) {
             let detail =
                 format!("CONNECT to port {port} (the administrator can allow it with `[clients] connect_ports`)");
@@ -231,7 +231,7 @@ impl ClientService {
 }
 
 /// The request as `Proxy` takes it, and its body.
-fn asked(request: Request<Incoming>, url: Url, named: Named, meter: &mut Meter) -> (Asked, Incoming) {
+fn asked(request: Request<Option<Incoming>>, url: Url, named: Named, meter: &mut Meter) -> (Asked, Option<Incoming>) {
     let line = LineRef::of(request.method(), request.uri(), request.headers()).map(LineRef::to_line);
     let (parts, body) = request.into_parts();
     meter.names(What::Url(url.clone()), classify(&named.key).class.into());

@@ -70,6 +70,7 @@ impl Node {
             name: "lab1".into(),
             clock: clock.clone(),
             hosts: Hosts::default(),
+            read_ahead: Default::default(),
         });
         let node = Self { service, store, clock, _dir: dir };
         for size in SIZES {

@@ -1,0 +1,173 @@
+//! Limits for read-ahead, which handles the requests in a client's pipeline before their turn (`server/pipeline.rs`).
+//!
+//! Read-ahead hides round trips. It gains nothing on a link that is already full, where it would only slow down the
+//! response that the client is waiting for. Each connection therefore has a `Window` that adapts to the link, and all
+//! connections share a fixed number of `Slots`.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use http::StatusCode;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{Content, Reply};
+use crate::fetch::Download;
+
+/// The number of files that the node reads ahead at the same time. It is lower than the limit on package connections to
+/// one host, so that read-ahead leaves connections for requests that clients are waiting for.
+const SLOTS: usize = 18;
+
+/// The size of a new window.
+const WINDOW_INITIAL: usize = 4;
+
+/// The size of the window on a full link: the current file and the next one.
+const WINDOW_ON_FULL_LINK: usize = 2;
+
+/// A body that takes longer than this to arrive is limited by bandwidth rather than by round trips.
+const SLOW_BODY: Duration = Duration::from_secs(2);
+
+/// What one request that was read ahead has shown about the link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feedback {
+    /// Nothing was downloaded.
+    None,
+    /// The body arrived in this time, measured from the response headers.
+    Downloaded(Duration),
+    /// The request failed, possibly because the server accepts only a few connections.
+    Refused,
+}
+
+/// The number of requests that one connection may read ahead at the same time.
+#[derive(Debug)]
+pub struct Window {
+    size: usize,
+    /// The window never grows back to a size at which a server has refused a request.
+    ceiling: usize,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self { size: WINDOW_INITIAL, ceiling: SLOTS }
+    }
+}
+
+impl Window {
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
+    pub fn adjust(&mut self, feedback: Feedback) {
+        let size = match feedback {
+            Feedback::None => self.size,
+            Feedback::Downloaded(time) if time <= SLOW_BODY => self.size + 2,
+            Feedback::Downloaded(_) => (self.size / 2).max(WINDOW_ON_FULL_LINK),
+            Feedback::Refused => {
+                self.ceiling = self.size / 2;
+                self.ceiling
+            }
+        };
+        self.size = size.min(self.ceiling);
+    }
+}
+
+/// The node-wide limit on read-ahead. Slots are granted in the order of the requests for them.
+pub struct Slots {
+    free: Arc<Semaphore>,
+    /// The slots in use, by request target. Clients that queue the same file share its download, and so its slot.
+    taken: Mutex<HashMap<String, Weak<OwnedSemaphorePermit>>>,
+}
+
+/// The permission to read one file ahead. Dropping the last clone frees the slot.
+pub type Slot = Arc<OwnedSemaphorePermit>;
+
+impl Default for Slots {
+    fn default() -> Self {
+        Self { free: Arc::new(Semaphore::new(SLOTS)), taken: Mutex::default() }
+    }
+}
+
+impl Slots {
+    /// Waits for a slot for `target`. The result is never `None`, because the semaphore is never closed.
+    pub async fn acquire(&self, target: String) -> Option<Slot> {
+        let shared = self.taken.lock().get(&target).and_then(Weak::upgrade);
+        if shared.is_some() {
+            return shared;
+        }
+        let permit = self.free.clone().acquire_owned().await.ok()?;
+        let mut taken = self.taken.lock();
+        taken.retain(|_, slot| slot.strong_count() > 0);
+        let slot = taken.get(&target).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(permit));
+        taken.insert(target, Arc::downgrade(&slot));
+        Some(slot)
+    }
+}
+
+impl Reply {
+    /// Returns whether this is an error that an overloaded server can cause.
+    pub fn may_be_overload(&self) -> bool {
+        self.status.is_server_error() || self.status == StatusCode::TOO_MANY_REQUESTS
+    }
+
+    /// Returns the download from which the body is read, if there is one.
+    pub fn download(&self) -> Option<Arc<Download>> {
+        match &self.content {
+            Content::Growing(reader, _) => Some(reader.download.clone()),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the body is not cached, so that its source stalls until the client reads it.
+    pub fn stalls_its_source(&self) -> bool {
+        matches!(self.content, Content::Passed(_))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    const QUICK: Feedback = Feedback::Downloaded(SLOW_BODY);
+    const SLOW: Feedback = Feedback::Downloaded(Duration::from_secs(3));
+
+    fn size_after(feedback: &[(Feedback, usize)]) -> usize {
+        let mut window = Window::default();
+        for (feedback, times) in feedback {
+            (0..*times).for_each(|_| window.adjust(*feedback));
+        }
+        window.size()
+    }
+
+    #[test]
+    fn window_grows_only_with_quick_downloads() {
+        assert_eq!(size_after(&[(Feedback::None, 100)]), WINDOW_INITIAL);
+        assert_eq!(size_after(&[(QUICK, 100)]), SLOTS);
+    }
+
+    #[test]
+    fn window_shrinks_on_a_full_link_and_recovers() {
+        assert_eq!(size_after(&[(QUICK, 100), (SLOW, 4)]), WINDOW_ON_FULL_LINK);
+        assert_eq!(size_after(&[(SLOW, 100), (QUICK, 100)]), SLOTS);
+    }
+
+    #[test]
+    fn window_stays_small_after_refusals() {
+        assert_eq!(size_after(&[(QUICK, 100), (Feedback::Refused, 1), (QUICK, 100)]), SLOTS / 2);
+        assert_eq!(size_after(&[(Feedback::Refused, 3), (QUICK, 100), (SLOW, 1)]), 0);
+    }
+
+    #[tokio::test]
+    async fn same_file_shares_a_slot_and_others_wait_in_order() {
+        let slots = Slots::default();
+        let acquire = |name: usize| slots.acquire(name.to_string()).boxed();
+        let mut taken: Vec<_> = (0..SLOTS).map(|name| acquire(name).now_or_never().unwrap()).collect();
+        assert!(acquire(0).now_or_never().is_some());
+        let (mut first, mut second) = (acquire(100), acquire(101));
+        assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+        taken.pop();
+        assert!(second.as_mut().now_or_never().is_none());
+        assert!(first.now_or_never().is_some());
+    }
+}

@@ -1,0 +1,344 @@
+//! Read-ahead in a client's pipeline.
+//!
+//! hyper reads a request only after it has sent the previous response, so every miss in a pipeline would cost a round trip
+//! to upstream. A `Pipeline` sees the requests as they arrive and starts those for repository content early. Such a request
+//! is handled once, in the usual way; only its response waits until hyper reaches the request. Responses therefore stay in
+//! order, and they are counted and logged as they would be without read-ahead. `proxy/read_ahead.rs` has the limits.
+
+use std::collections::VecDeque;
+use std::mem::MaybeUninit;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::Either;
+use futures_util::stream::FuturesUnordered;
+use http::{HeaderName, HeaderValue, Method, Request};
+use httparse::Status;
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
+
+use super::client::{Answering, Client, HEADERS_MAX, names_keep_alive, respond};
+use super::meter::Meter;
+use crate::content::Url;
+use crate::family::classify;
+use crate::os::tasks;
+use crate::proxy::read_ahead::{Feedback, Window};
+use crate::proxy::{LineRef, Reply};
+use crate::rules::tells_who_asks;
+
+/// How far down the queue requests are started. Each response that waits for its turn keeps a file open.
+const DEPTH: usize = 32;
+
+/// How long a response that stalls its source waits for its turn before it is dropped and requested again. Servers close a
+/// stalled connection after about a minute, which would truncate the response.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A failed request is retried only if the client has waited less than this for it.
+const RETRY_WITHIN: Duration = Duration::from_secs(5);
+
+/// How long a retry waits for the connection's other downloads to finish. Package managers time out after 30 seconds.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The requests that a client has sent on one connection and that hyper has not reached yet. Dropping the pipeline
+/// cancels the requests that have not started a fetch.
+pub(super) struct Pipeline {
+    client: Arc<Client>,
+    queue: Mutex<Queue>,
+    /// Each read-ahead task holds a receiver, so that a retry can wait until all of them have ended.
+    tasks: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct Queue {
+    requests: VecDeque<Queued>,
+    /// The number of requests at the front of the queue that have been started or skipped.
+    considered: usize,
+    running: FuturesUnordered<JoinHandle<Feedback>>,
+    window: Window,
+    /// Set while the current request is retried, so that no new download competes with it.
+    is_paused: bool,
+}
+
+struct Queued {
+    /// The request line and the headers, as they were received.
+    head: Box<[u8]>,
+    started: Option<Box<Started>>,
+}
+
+struct Started {
+    request: Request<()>,
+    /// Dropped when the request's turn has come.
+    turn: oneshot::Sender<()>,
+    response: oneshot::Receiver<(Reply, Meter)>,
+}
+
+/// What follows the requests that `Pipeline::enqueue` has accepted.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Rest {
+    /// An incomplete request begins at this offset.
+    Incomplete(usize),
+    /// Nothing after this request may be started early: it can change something (RFC 9112 9.3.2), has a body, ends the
+    /// connection, or is malformed.
+    Barrier,
+}
+
+impl Pipeline {
+    pub(super) fn new(client: Arc<Client>) -> Arc<Self> {
+        Arc::new(Self { client, queue: Mutex::default(), tasks: watch::Sender::new(()) })
+    }
+
+    /// Appends the requests at the start of `bytes`. A request that `accepts` rejects is a barrier.
+    pub(super) fn enqueue(&self, bytes: &[u8], accepts: impl Fn(&[u8]) -> bool) -> Rest {
+        split(bytes, |head| {
+            let is_accepted = self.client.permitted && accepts(head);
+            if is_accepted {
+                self.queue.lock().requests.push_back(Queued { head: head.into(), started: None });
+            }
+            is_accepted
+        })
+    }
+
+    /// Returns whether a request is queued.
+    pub(super) fn has_queue(&self) -> bool {
+        !self.queue.lock().requests.is_empty()
+    }
+
+    /// Starts as many queued requests as the window allows. The task is woken when more can be started.
+    pub(super) fn start_queued(&self, cx: &mut Context<'_>) {
+        let queue = &mut *self.queue.lock();
+        loop {
+            while let Poll::Ready(Some(feedback)) = queue.running.poll_next_unpin(cx) {
+                queue.window.adjust(feedback.unwrap_or(Feedback::None));
+            }
+            if queue.is_paused || queue.considered >= DEPTH || queue.running.len() >= queue.window.size() {
+                return;
+            }
+            let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
+            queue.considered += 1;
+            if let Some(request) = parse(&queued.head).filter(|request| self.is_worth_starting(request)) {
+                let ((turn, is_turn), (respond, response)) = (oneshot::channel(), oneshot::channel());
+                let work = read_ahead(self.client.clone(), request.clone(), is_turn, respond, self.tasks.subscribe());
+                queue.running.push(tasks::spawn("read ahead", work));
+                queued.started = Some(Box::new(Started { request, turn, response }));
+            }
+        }
+    }
+
+    fn is_worth_starting(&self, request: &Request<()>) -> bool {
+        let service = &self.client.service;
+        let line = LineRef::of(request.method(), request.uri(), request.headers());
+        line.is_none_or(|line| service.proxy.at_once(line, service.clock.now()).is_none()) && is_for_repository(request)
+    }
+
+    /// Responds to the request that hyper has reached, which is the first one in the queue unless the queue is empty.
+    pub(super) fn answer(self: &Arc<Self>, request: Request<Incoming>) -> Answering {
+        let (started, has_company) = {
+            let queue = &mut *self.queue.lock();
+            queue.considered = queue.considered.saturating_sub(1);
+            queue.is_paused = false;
+            let started = queue.requests.pop_front().and_then(|queued| queued.started);
+            (started, !queue.requests.is_empty() || !queue.running.is_empty())
+        };
+        // A response is used only if hyper has parsed exactly the same request.
+        let started = started.filter(|started| is_same(&started.request, &request));
+        let may_need_retry = || has_company && is_bodiless(&request) && is_for_repository(&request);
+        if started.is_none() && !may_need_retry() {
+            return self.client.answer(request);
+        }
+        self.client.mark_active();
+        if started.is_none()
+            && let Some(response) = self.client.answer_at_once(&request)
+        {
+            return Either::Left(futures_util::future::ready(Ok(response)));
+        }
+        let (pipeline, request) = (self.clone(), request.map(drop));
+        Either::Right(Box::pin(async move {
+            let (reply, meter) = pipeline.reply(&request, started).await;
+            Ok(respond(reply, meter, names_keep_alive(request.headers())))
+        }))
+    }
+
+    /// Returns the response to the current request. An error that read-ahead may have caused, by opening more connections
+    /// than the server accepts, does not reach the client: the request is retried once, on its own.
+    async fn reply(&self, request: &Request<()>, started: Option<Box<Started>>) -> (Reply, Meter) {
+        let (client, clock) = (&self.client, &self.client.service.clock);
+        // This meter logs the request if the client disconnects before there is a response.
+        let mut waiting = client.meter(request);
+        let was_started = started.is_some();
+        let prepared = match started.map(|started| *started) {
+            Some(Started { turn, response, .. }) => {
+                drop(turn);
+                response.await.ok()
+            }
+            None => None,
+        };
+        let (mut reply, mut meter) = match prepared {
+            Some(prepared) => prepared,
+            None => handle(client, request.clone()).await,
+        };
+        let had_company = was_started || self.tasks.receiver_count() > 0;
+        if reply.may_be_overload() && had_company && clock.now().since(waiting.started()) < RETRY_WITHIN {
+            drop(reply);
+            self.queue.lock().is_paused = true;
+            let _ = timeout(DRAIN_TIMEOUT, self.tasks.closed()).await;
+            (reply, meter) = handle(client, request.clone()).await;
+        }
+        waiting.suspend();
+        meter.resume(waiting.started());
+        (reply, meter)
+    }
+}
+
+/// Handles a request without counting it. The caller resumes the meter if the response is sent.
+async fn handle(client: &Arc<Client>, request: Request<()>) -> (Reply, Meter) {
+    let mut meter = client.meter(&request);
+    meter.suspend();
+    client.reply(request.map(|()| None), meter).await
+}
+
+/// Handles a request before its turn, and holds a slot until the body has arrived.
+async fn read_ahead(
+    client: Arc<Client>,
+    request: Request<()>,
+    mut is_turn: oneshot::Receiver<()>,
+    mut respond: oneshot::Sender<(Reply, Meter)>,
+    _running: watch::Receiver<()>,
+) -> Feedback {
+    // A request that the client is waiting for needs no slot.
+    let slot = tokio::select! {
+        biased;
+        _ = &mut is_turn => None,
+        slot = client.service.read_ahead.acquire(request.uri().to_string()) => slot,
+    };
+    let (reply, meter) = tokio::select! {
+        biased;
+        () = respond.closed() => return Feedback::None,
+        prepared = handle(&client, request) => prepared,
+    };
+    if slot.is_some() && reply.stalls_its_source() && timeout(STALL_TIMEOUT, is_turn).await.is_err() {
+        return Feedback::Downloaded(STALL_TIMEOUT);
+    }
+    let (is_refused, download, since) = (reply.may_be_overload(), reply.download(), Instant::now());
+    let _ = respond.send((reply, meter));
+    match download {
+        Some(download) => {
+            download.completed().await;
+            Feedback::Downloaded(since.elapsed())
+        }
+        None if is_refused => Feedback::Refused,
+        None => Feedback::None,
+    }
+}
+
+/// Passes each complete request at the start of `bytes` to `accept`, until it reaches a barrier or `accept` returns false.
+fn split(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> Rest {
+    let mut at = 0;
+    while at < bytes.len() {
+        let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut []);
+        match request.parse_with_uninit_headers(&bytes[at..], &mut headers) {
+            Ok(Status::Partial) => break,
+            Ok(Status::Complete(len)) if !is_barrier(&request) && accept(&bytes[at..at + len]) => at += len,
+            _ => return Rest::Barrier,
+        }
+    }
+    Rest::Incomplete(at)
+}
+
+fn is_barrier(request: &httparse::Request<'_, '_>) -> bool {
+    let changes_framing = |header: &httparse::Header<'_>| {
+        let is = |name: &str| header.name.eq_ignore_ascii_case(name);
+        ["content-length", "transfer-encoding", "upgrade"].into_iter().any(is)
+            || is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive")
+    };
+    !matches!(request.method, Some("GET" | "HEAD"))
+        || request.version != Some(1)
+        || request.headers.iter().any(changes_framing)
+}
+
+fn parse(head: &[u8]) -> Option<Request<()>> {
+    let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
+    let mut parsed = httparse::Request::new(&mut []);
+    parsed.parse_with_uninit_headers(head, &mut headers).ok()?;
+    let mut request = Request::builder().method(parsed.method?).uri(parsed.path?).body(()).ok()?;
+    for header in parsed.headers.iter() {
+        let name = HeaderName::from_bytes(header.name.as_bytes()).ok()?;
+        request.headers_mut().append(name, HeaderValue::from_bytes(header.value).ok()?);
+    }
+    Some(request)
+}
+
+/// Returns whether this is a GET request without credentials for a path that looks like a package or repository metadata.
+fn is_for_repository<B>(request: &Request<B>) -> bool {
+    let uri = request.uri();
+    let url = || Url::from_parts(false, uri.host().unwrap_or("localhost"), uri.path_and_query()?.as_str()).ok();
+    request.method() == Method::GET
+        && uri.authority().is_none_or(|authority| !authority.as_str().contains('@'))
+        && !request.headers().keys().any(tells_who_asks)
+        && url().is_some_and(|url| classify(&url).class.is_ours())
+}
+
+fn is_bodiless(request: &Request<Incoming>) -> bool {
+    hyper::body::Body::is_end_stream(request.body())
+}
+
+fn is_same(ours: &Request<()>, hypers: &Request<Incoming>) -> bool {
+    (ours.method(), ours.uri(), ours.headers()) == (hypers.method(), hypers.uri(), hypers.headers())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GET: &str = "GET /a.deb HTTP/1.1\r\nHost: example.org\r\n\r\n";
+
+    fn count(text: &str) -> (usize, Rest) {
+        let mut heads = 0;
+        let rest = split(text.as_bytes(), |_| {
+            heads += 1;
+            true
+        });
+        (heads, rest)
+    }
+
+    #[test]
+    fn incomplete_request_is_left_for_later() {
+        assert_eq!(count(&GET.repeat(2)), (2, Rest::Incomplete(2 * GET.len())));
+        assert_eq!(count(&format!("{GET}GET /b.deb HTTP/1.1\r\nHo")), (1, Rest::Incomplete(GET.len())));
+    }
+
+    #[test]
+    fn nothing_is_queued_after_a_barrier() {
+        for barrier in [
+            "DELETE /a.deb HTTP/1.1",
+            "CONNECT example.org:443 HTTP/1.1",
+            "GET /a.deb HTTP/1.1\r\nContent-Length: 42",
+            "GET /a.deb HTTP/1.1\r\nTransfer-Encoding: chunked",
+            "GET /a.deb HTTP/1.1\r\nConnection: close",
+            "GET /a.deb HTTP/1.0",
+            "GET /a.deb HTTP/1.1\r\nBad name: x",
+        ] {
+            assert_eq!(count(&format!("{GET}{barrier}\r\n\r\n{GET}")), (1, Rest::Barrier), "{barrier}");
+        }
+    }
+
+    #[test]
+    fn only_anonymous_gets_of_repository_content_are_started() {
+        for (head, expected) in [
+            ("GET http://example.org/pool/a_1_all.deb HTTP/1.1", true),
+            ("GET /HTTPS///example.org/dists/stable/InRelease HTTP/1.1", true),
+            ("HEAD http://example.org/pool/a_1_all.deb HTTP/1.1", false),
+            ("GET http://example.org/news HTTP/1.1", false),
+            ("GET http://user:secret@example.org/pool/a_1_all.deb HTTP/1.1", false),
+            ("GET http://example.org/pool/a_1_all.deb HTTP/1.1\r\nAuthorization: Basic eDp5", false),
+        ] {
+            let request = parse(format!("{head}\r\n\r\n").as_bytes()).unwrap();
+            assert_eq!(is_for_repository(&request), expected, "{head}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! A client's stream, shared between hyper and the connection's `Pipeline`.
+//!
+//! hyper stops reading as soon as it has buffered a part of the next request. The tap keeps reading, so that the pipeline
+//! sees new requests and notices a client that disconnects. hyper later receives the same bytes, unchanged.
+
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::client::HEAD_BYTES_MAX;
+use super::pipeline::{Pipeline, Rest};
+use crate::os::sendfile::SendfileStream;
+
+/// The number of bytes that are read ahead in one call.
+const READ_MAX: usize = 4096;
+
+/// Clones refer to the same stream.
+#[derive(Clone)]
+pub(super) struct Tap(Arc<Mutex<Inner>>);
+
+struct Inner {
+    stream: SendfileStream,
+    /// `None` after a barrier: from then on, the tap does not know where requests begin.
+    pipeline: Option<Arc<Pipeline>>,
+    /// The beginning of a request that has not arrived completely.
+    incomplete: Vec<u8>,
+    /// Bytes that the pipeline has seen and hyper has not.
+    unread: BytesMut,
+}
+
+impl Tap {
+    pub(super) fn new(stream: SendfileStream, pipeline: Arc<Pipeline>) -> Self {
+        let inner = Inner { stream, pipeline: Some(pipeline), incomplete: Vec::new(), unread: BytesMut::new() };
+        Self(Arc::new(Mutex::new(inner)))
+    }
+
+    /// Reads further requests, up to a limit. Returns `Ready` when the client has disconnected.
+    pub(super) fn poll_disconnect(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let inner = &mut *self.0.lock();
+        // While nothing is queued, hyper is still reading from the stream itself.
+        let has_queue = inner.pipeline.as_ref().is_some_and(|pipeline| pipeline.has_queue());
+        while (has_queue || !inner.incomplete.is_empty()) && inner.unread.len() < HEAD_BYTES_MAX {
+            let mut space = [MaybeUninit::uninit(); READ_MAX];
+            let mut buf = ReadBuf::uninit(&mut space);
+            if ready!(inner.poll_read(cx, &mut buf)).is_err() || buf.filled().is_empty() {
+                return Poll::Ready(());
+            }
+            inner.unread.extend_from_slice(buf.filled());
+        }
+        Poll::Pending
+    }
+}
+
+impl Inner {
+    /// Reads from the socket and queues the requests that are now complete.
+    fn poll_read(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        let Some(pipeline) = &self.pipeline else { return Poll::Ready(Ok(())) };
+        let (mut joined, mut bytes) = (std::mem::take(&mut self.incomplete), &buf.filled()[before..]);
+        if !joined.is_empty() {
+            joined.extend_from_slice(bytes);
+            bytes = &joined;
+        }
+        match pipeline.enqueue(bytes, |_| true) {
+            Rest::Incomplete(at) if bytes.len() - at <= HEAD_BYTES_MAX => self.incomplete = bytes[at..].to_vec(),
+            _ => self.pipeline = None,
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for Tap {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let inner = &mut *self.0.lock();
+        if inner.unread.is_empty() {
+            return inner.poll_read(cx, buf);
+        }
+        let len = inner.unread.len().min(buf.remaining());
+        buf.put_slice(&inner.unread[..len]);
+        inner.unread.advance(len);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Tap {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0.lock().stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0.lock().stream).poll_write_vectored(cx, bytes)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,217 @@
+//! Read-ahead in a client's pipeline. The origin withholds its responses until the test releases them, so the requests
+//! that it has seen by then are concurrent.
+
+use std::ops::Range;
+
+use imirror_tests::content;
+use imirror_tests::http::Connection;
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Origin, Page, Trouble};
+
+use crate::site::site;
+
+/// The current request and the initial window of four.
+const AT_FIRST: usize = 5;
+
+fn pair() -> (Origin, Node) {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    (origin, node)
+}
+
+fn path(number: usize) -> String {
+    format!("/pool/p{number}_1_all.deb")
+}
+
+fn body(number: usize) -> Vec<u8> {
+    content(number as u64, 3000 + number)
+}
+
+fn put(origin: &Origin, numbers: Range<usize>, trouble: &Trouble) {
+    numbers.for_each(|number| origin.put(&path(number), Page::new(body(number)).with(trouble.clone())));
+}
+
+/// Returns requests to the node as a proxy.
+fn gets(origin: &Origin, numbers: Range<usize>) -> String {
+    let get = |number| format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path(number)), origin.address());
+    numbers.map(get).collect()
+}
+
+fn send(address: &str, requests: &str) -> Connection {
+    let mut connection = Connection::open(address);
+    connection.send(requests);
+    connection
+}
+
+fn requests_for(origin: &Origin, numbers: Range<usize>) -> usize {
+    numbers.map(|number| origin.seen(&path(number)).len()).sum()
+}
+
+fn expect_packages(connection: &mut Connection, numbers: Range<usize>) {
+    for number in numbers {
+        let response = connection.answer(false).unwrap();
+        assert!(response.status == 200 && response.body == body(number), "package {number}: {}", response.status);
+    }
+}
+
+/// Checks that the first requests of a pipeline of 12 reach the origin together, and that each is sent only once.
+fn expect_read_ahead(origin: &Origin, node: &Node, mut connection: Connection) {
+    node.wait_for(|| requests_for(origin, 0..AT_FIRST) == AT_FIRST);
+    origin.release();
+    expect_packages(&mut connection, 0..12);
+    assert_eq!(requests_for(origin, 0..12), 12);
+}
+
+fn access_log(node: &Node, lines: usize) -> String {
+    let read = || std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
+    node.wait_for(|| read().lines().count() >= lines);
+    read()
+}
+
+#[test]
+fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
+    let (origin, node) = pair();
+    put(&origin, 0..12, &Trouble::Mute);
+    expect_read_ahead(&origin, &node, send(&node.address(), &gets(&origin, 0..12)));
+    let log = access_log(&node, 12);
+    assert_eq!(log.lines().count(), 12, "{log}");
+    for (number, line) in log.lines().enumerate() {
+        assert!(line.contains("TCP_MISS/200") && line.contains(&path(number)), "{log}");
+    }
+}
+
+#[test]
+fn requests_to_a_mirror_that_arrive_in_pieces_are_read_ahead() {
+    let (origin, node) = pair();
+    put(&origin, 0..12, &Trouble::Mute);
+    let get =
+        |number| format!("GET /{}{} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address(), path(number), node.address());
+    let requests: String = (0..12).map(get).collect();
+    let (first, rest) = requests.split_at(get(0).len() + 10);
+    let mut connection = send(&node.address(), first);
+    node.wait_for(|| requests_for(&origin, 0..1) == 1);
+    connection.send(rest);
+    expect_read_ahead(&origin, &node, connection);
+}
+
+#[test]
+fn queued_packages_come_from_peers() {
+    let origin = Origin::start();
+    let nodes = site(2, &origin);
+    put(&origin, 0..1, &Trouble::Mute);
+    put(&origin, 1..4, &Trouble::None);
+    expect_packages(&mut send(&nodes[0].address(), &gets(&origin, 1..4)), 1..4);
+    nodes[0].wait_for_objects(3);
+    let mut connection = send(&nodes[1].address(), &gets(&origin, 0..4));
+    nodes[1].wait_for_objects(3);
+    origin.release();
+    expect_packages(&mut connection, 0..4);
+    assert_eq!(requests_for(&origin, 0..4), 4);
+}
+
+#[test]
+fn thousand_queued_requests_get_their_responses_in_order() {
+    let (origin, node) = pair();
+    put(&origin, 0..100, &Trouble::None);
+    let mut connection = send(&node.address(), &gets(&origin, 0..100).repeat(10));
+    (0..10).for_each(|_| expect_packages(&mut connection, 0..100));
+    assert_eq!(requests_for(&origin, 0..100), 100);
+}
+
+#[test]
+fn package_that_is_queued_twice_is_fetched_once() {
+    let (origin, node) = pair();
+    put(&origin, 0..2, &Trouble::Mute);
+    let mut connection = send(&node.address(), &gets(&origin, 0..2).repeat(2));
+    node.wait_for(|| requests_for(&origin, 0..2) == 2);
+    origin.release();
+    (0..2).for_each(|_| expect_packages(&mut connection, 0..2));
+    assert_eq!(requests_for(&origin, 0..2), 2);
+}
+
+#[test]
+fn packages_that_cannot_be_cached_are_fetched_once() {
+    let (origin, node) = pair();
+    for number in 0..12 {
+        origin.put(&path(number), Page::new(body(number)).saying("Cache-Control: no-store").with(Trouble::Mute));
+    }
+    expect_read_ahead(&origin, &node, send(&node.address(), &gets(&origin, 0..12)));
+}
+
+#[test]
+fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
+    let (origin, node) = pair();
+    put(&origin, 0..4, &Trouble::Mute);
+    origin.put("/form", Page::new(b"form".to_vec()));
+    let (form, host, upload) = (origin.url("/form"), origin.address(), gets(&origin, 3..4));
+    let page = format!("GET {form} HTTP/1.1\r\nHost: {host}\r\n\r\n");
+    let post = format!("POST {form} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{upload}", upload.len());
+    let requests = [gets(&origin, 0..1), page, gets(&origin, 1..2), post, gets(&origin, 2..3)];
+    let mut connection = send(&node.address(), &requests.concat());
+    node.wait_for(|| requests_for(&origin, 0..2) == 2);
+    assert!(origin.seen("/form").is_empty() && requests_for(&origin, 2..4) == 0);
+    origin.release();
+    expect_packages(&mut connection, 0..1);
+    assert_eq!(connection.answer(false).unwrap().body, b"form");
+    expect_packages(&mut connection, 1..2);
+    assert_eq!(connection.answer(false).unwrap().status, 201);
+    expect_packages(&mut connection, 2..3);
+    assert_eq!(origin.seen("/form")[1].body, upload.as_bytes());
+    assert_eq!(requests_for(&origin, 3..4), 0);
+}
+
+#[test]
+fn failures_and_redirects_in_a_queue_affect_only_their_own_requests() {
+    let (origin, node) = pair();
+    put(&origin, 0..8, &Trouble::None);
+    origin.remove(&path(1));
+    put(&origin, 2..3, &Trouble::Status(500));
+    put(&origin, 3..4, &Trouble::MovedTo(origin.url("/moved")));
+    origin.put("/moved", Page::new(body(3)));
+    let mut connection = send(&node.address(), &gets(&origin, 0..8));
+    expect_packages(&mut connection, 0..1);
+    assert_eq!(connection.answer(false).unwrap().status, 404);
+    assert!(connection.answer(false).unwrap().status >= 500);
+    expect_packages(&mut connection, 3..8);
+    assert_eq!(requests_for(&origin, 1..2), 1);
+    assert_eq!(access_log(&node, 8).lines().count(), 8);
+}
+
+#[test]
+fn mirror_that_accepts_few_connections_serves_the_whole_queue() {
+    for connections in [1, 3] {
+        let (origin, node) = pair();
+        origin.limit_connections(connections);
+        put(&origin, 0..40, &Trouble::Mute);
+        let mut connection = send(&node.address(), &gets(&origin, 0..40));
+        node.wait_for(|| origin.refused() >= AT_FIRST - connections);
+        origin.release();
+        expect_packages(&mut connection, 0..40);
+        assert_eq!(requests_for(&origin, 0..40), 40);
+    }
+}
+
+#[test]
+fn long_queues_do_not_starve_another_client() {
+    let (origin, node) = pair();
+    put(&origin, 0..500, &Trouble::Mute);
+    put(&origin, 500..510, &Trouble::None);
+    let _stuck: Vec<_> = (0..5).map(|at| send(&node.address(), &gets(&origin, at * 100..at * 100 + 100))).collect();
+    node.wait_for(|| requests_for(&origin, 0..500) >= 20);
+    expect_packages(&mut send(&node.address(), &gets(&origin, 500..501)), 500..501);
+    assert!(requests_for(&origin, 0..500) <= 5 + 18, "five current requests and the node's read-ahead slots");
+}
+
+#[test]
+fn disconnect_drops_the_queued_requests_that_have_not_started() {
+    let (origin, node) = pair();
+    put(&origin, 0..30, &Trouble::Mute);
+    let connection = send(&node.address(), &gets(&origin, 0..30));
+    node.wait_for(|| requests_for(&origin, 0..AT_FIRST) == AT_FIRST);
+    drop(connection);
+    access_log(&node, 1);
+    origin.release();
+    node.wait_for_objects(AT_FIRST as u64);
+    assert_eq!(requests_for(&origin, 0..30), AT_FIRST);
+    assert_eq!(access_log(&node, 1).lines().count(), 1, "only the current request is logged");
+}
