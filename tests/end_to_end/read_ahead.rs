@@ -20,11 +20,11 @@ fn pair() -> (Origin, Node) {
 }
 
 fn path(number: usize) -> String {
-    format!("/pool/p{number}_1_all.deb")
+    format!("/pool/p{number}_1.0-1_all.deb")
 }
 
 fn body(number: usize) -> Vec<u8> {
-    content(number as u64, 3000 + number)
+    [b"!<arch>\n".to_vec(), content(number as u64, 3000 + number)].concat()
 }
 
 fn put(origin: &Origin, numbers: Range<usize>, trouble: &Trouble) {

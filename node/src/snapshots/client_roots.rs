@@ -1,13 +1,16 @@
 //! Records which generation of a repository each client last received, because the client expects the files that it
 //! requests next to belong to that generation.
 
+use std::convert::Infallible;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::VIA;
 use quick_cache::sync::Cache;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::content::{KeyHash, Url};
 use crate::os::clock::Timestamp;
@@ -78,7 +81,7 @@ impl ClientRoots {
 /// Rate-limits the revalidations of top-level metadata that package requests trigger. A client that requests packages
 /// without first fetching the metadata on that connection may have newer package indexes from elsewhere.
 pub(super) struct Followed {
-    asked: Cache<(Caller, KeyHash), Timestamp>,
+    asked: Cache<(Caller, KeyHash), Arc<Mutex<LastAsked>>>,
     /// When the revalidation of each metadata file last failed or timed out.
     silent: Cache<KeyHash, Timestamp>,
 }
@@ -86,19 +89,24 @@ pub(super) struct Followed {
 /// Minimum interval between revalidations on behalf of one connection.
 const FOLLOW_EVERY: Duration = Duration::from_secs(60);
 
+type LastAsked = Option<Timestamp>;
+
 impl Followed {
     pub(super) fn new() -> Self {
         Self { asked: Cache::new(HANDED_MAX), silent: Cache::new(HANDED_MAX) }
     }
 
-    /// Returns whether a revalidation is due for this connection, and if so records that one has started.
-    pub(super) fn begin(&self, client: Caller, root: &Url, now: Timestamp) -> bool {
-        let key = (client, root.key_hash());
-        let is_due = self.asked.get(&key).is_none_or(|last| now.since(last) >= FOLLOW_EVERY);
-        if is_due {
-            self.asked.insert(key, now);
+    /// Returns a guard if it is time to revalidate `root` for this connection. While the guard is held, the connection's
+    /// other requests wait here: a package that is read ahead must not be looked up in the outdated metadata.
+    pub(super) async fn begin(&self, client: Caller, root: &Url, now: Timestamp) -> Option<OwnedMutexGuard<LastAsked>> {
+        let Ok(last) =
+            self.asked.get_or_insert_with(&(client, root.key_hash()), || Ok::<_, Infallible>(Arc::default()));
+        let mut last = last.lock_owned().await;
+        if last.is_some_and(|last| now.since(last) < FOLLOW_EVERY) {
+            return None;
         }
-        is_due
+        *last = Some(now);
+        Some(last)
     }
 
     /// Records whether upstream responded to a revalidation in time.
@@ -119,12 +127,26 @@ impl Followed {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt;
+
+    #[test]
+    fn requests_on_one_connection_wait_for_the_same_revalidation() {
+        let (followed, root) = (Followed::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let client = Caller::connected(IpAddr::from([192, 0, 2, 1]));
+        let begin = || followed.begin(client, &root, Timestamp(1000)).now_or_never();
+        let first = begin().unwrap();
+        assert!(first.is_some() && begin().is_none());
+        drop(first);
+        assert!(begin().unwrap().is_none());
+    }
 
     #[test]
     fn revalidation_is_due_once_a_minute_per_connection() {
         let (followed, root) = (Followed::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let clients = [(); 2].map(|()| Caller::connected(IpAddr::from([192, 0, 2, 1])));
-        let begin = |client: usize, second: u64| followed.begin(clients[client], &root, Timestamp(second * 1000));
+        let begin = |client: usize, second: u64| {
+            followed.begin(clients[client], &root, Timestamp(second * 1000)).now_or_never().unwrap().is_some()
+        };
         assert!(begin(0, 1) && !begin(0, 2) && begin(1, 2) && !begin(0, 60) && begin(0, 61));
     }
 

@@ -172,11 +172,10 @@ impl Snapshots {
         let Some(client) = client.filter(|_| is_followed) else { return };
         let Some(root) = self.options.generations.root_of(url) else { return };
         let now = self.clock.now();
-        if self.state.client_roots.of_connection(client, &root).is_some()
-            || !self.state.followed.begin(client, &root, now)
-        {
+        if self.state.client_roots.of_connection(client, &root).is_some() {
             return;
         }
+        let Some(_others_wait) = self.state.followed.begin(client, &root, now).await else { return };
         let is_silent = self.state.followed.is_silent(&root, now);
         let snapshots = self.clone();
         let following = tasks::spawn("follow", async move {
