@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use imirror_tests::content;
 use imirror_tests::http::Connection;
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page, Trouble};
 
 use crate::site::site;
@@ -55,10 +55,10 @@ fn expect_packages(connection: &mut Connection, numbers: Range<usize>) {
 }
 
 /// Checks that the first requests of a pipeline of 12 reach the origin together, and that each is sent only once.
-fn expect_read_ahead(origin: &Origin, node: &Node, mut connection: Connection) {
+fn expect_read_ahead(origin: &Origin, node: &Node, connection: &mut Connection) {
     node.wait_for(|| requests_for(origin, 0..AT_FIRST) == AT_FIRST);
     origin.release();
-    expect_packages(&mut connection, 0..12);
+    expect_packages(connection, 0..12);
     assert_eq!(requests_for(origin, 0..12), 12);
 }
 
@@ -72,7 +72,7 @@ fn access_log(node: &Node, lines: usize) -> String {
 fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
     let (origin, node) = pair();
     put(&origin, 0..12, &Trouble::Mute);
-    expect_read_ahead(&origin, &node, send(&node.address(), &gets(&origin, 0..12)));
+    expect_read_ahead(&origin, &node, &mut send(&node.address(), &gets(&origin, 0..12)));
     let log = access_log(&node, 12);
     assert_eq!(log.lines().count(), 12, "{log}");
     for (number, line) in log.lines().enumerate() {
@@ -91,7 +91,25 @@ fn requests_to_a_mirror_that_arrive_in_pieces_are_read_ahead() {
     let mut connection = send(&node.address(), first);
     node.wait_for(|| requests_for(&origin, 0..1) == 1);
     connection.send(rest);
-    expect_read_ahead(&origin, &node, connection);
+    expect_read_ahead(&origin, &node, &mut connection);
+}
+
+#[test]
+fn packages_are_read_ahead_in_front_of_a_central_proxy() {
+    let (origin, central, listen) = (Origin::start(), Origin::start(), free_port());
+    let address = central.address();
+    let section = format!(
+        "[central_proxy]\nlisten = \"{listen}\"\naddress = \"{address}\"\nclient_address = \"x-forwarded-for\"\n"
+    );
+    let node = Node::start(&[origin.address()], &section);
+    put(&origin, 0..14, &Trouble::Mute);
+    central.put("/news", Page::new(b"news".to_vec()));
+    let page = format!("GET {} HTTP/1.1\r\nHost: {address}\r\n\r\n", central.url("/news"));
+    let mut connection = send(&listen.to_string(), &[gets(&origin, 0..12), page, gets(&origin, 12..14)].concat());
+    expect_read_ahead(&origin, &node, &mut connection);
+    assert_eq!(connection.answer(false).unwrap().body, b"news");
+    expect_packages(&mut connection, 12..14);
+    assert_eq!(requests_for(&origin, 0..14), 14);
 }
 
 #[test]
@@ -135,7 +153,7 @@ fn packages_that_cannot_be_cached_are_fetched_once() {
     for number in 0..12 {
         origin.put(&path(number), Page::new(body(number)).saying("Cache-Control: no-store").with(Trouble::Mute));
     }
-    expect_read_ahead(&origin, &node, send(&node.address(), &gets(&origin, 0..12)));
+    expect_read_ahead(&origin, &node, &mut send(&node.address(), &gets(&origin, 0..12)));
 }
 
 #[test]

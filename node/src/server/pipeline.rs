@@ -108,6 +108,20 @@ impl Pipeline {
         !self.queue.lock().requests.is_empty()
     }
 
+    /// Drops the queue unless `head` is its first request. Otherwise a queued request was handled elsewhere.
+    pub(super) fn clear_unless_next(&self, head: &[u8]) {
+        let queue = &mut *self.queue.lock();
+        if queue.requests.front().is_some_and(|first| *first.head != *head) {
+            queue.requests.clear();
+            queue.considered = 0;
+        }
+    }
+
+    /// Returns the total length of the queued requests, in bytes.
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.queue.lock().requests.iter().map(|queued| queued.head.len()).sum()
+    }
+
     /// Starts as many queued requests as the window allows. The task is woken when more can be started.
     pub(super) fn start_queued(&self, cx: &mut Context<'_>) {
         let queue = &mut *self.queue.lock();

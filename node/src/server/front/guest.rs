@@ -7,7 +7,7 @@ use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -19,13 +19,24 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::head::Head;
+use super::package::is_package;
 use crate::os::sendfile::SendfileStream;
 use crate::server::client::{Client, ClientService, Failed, HEAD_BYTES_MAX};
+use crate::server::pipeline::Pipeline;
 
-/// Bytes that are read of a next request while an answer is being sent.
-const NEXT_MAX: usize = 4096;
+/// The number of bytes of later requests that are read while a response is being sent.
+const NEXT_MAX: usize = 16 * 1024;
 
-pub(super) struct Guest(Arc<Client>);
+/// The number of bytes that are read in one call.
+const READ_MAX: usize = 4096;
+
+const LOGIN: &str = "proxy-authorization";
+
+pub(super) struct Guest {
+    client: Arc<Client>,
+    pipeline: Arc<Pipeline>,
+}
 
 /// The result of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,19 +56,22 @@ impl Guest {
         here: SocketAddr,
         stream: &SendfileStream,
     ) -> Self {
-        Self(Client::of(service.clone(), address, Some(here), None, stream.outbox()))
+        let client = Client::of(service.clone(), address, Some(here), None, stream.outbox());
+        Self { pipeline: Pipeline::new(client.clone()), client }
     }
 
     /// Answers a request without a body, whose head has been read.
     pub(super) async fn answer(&self, stream: &mut SendfileStream, head: &Bytes) -> Served {
-        if !self.0.permitted {
+        if !self.client.permitted {
             return Served::Not;
         }
+        self.pipeline.clear_unless_next(head);
         let served = OnceLock::new();
+        let one = One { stream, pipeline: &self.pipeline, head, sent: 0, next: Vec::new() };
         let service = service_fn(|request: Request<Incoming>| {
             let may_stay = request.version() == Version::HTTP_11 && !is_last(request.headers());
             let served = &served;
-            self.0.answer(request).map(move |answered| {
+            self.pipeline.answer(request).map(move |answered| {
                 let Ok(response) = answered;
                 let become_of_it = match response.extensions().get::<Failed>() {
                     Some(Failed) => Served::Not,
@@ -75,7 +89,7 @@ impl Guest {
             .half_close(false)
             .header_read_timeout(None)
             .max_buf_size(HEAD_BYTES_MAX)
-            .serve_connection(TokioIo::new(One { stream, head: head.clone(), next: Bytes::new() }), service);
+            .serve_connection(TokioIo::new(one), service);
         let mut is_told = false;
         let ended = poll_fn(|cx| {
             let ended = connection.poll_without_shutdown(cx);
@@ -106,27 +120,52 @@ fn is_last(fields: &HeaderMap) -> bool {
 /// A connection on which hyper sees one request. What the client sends after it is kept for whoever comes next.
 struct One<'a> {
     stream: &'a mut SendfileStream,
-    head: Bytes,
-    next: Bytes,
+    pipeline: &'a Pipeline,
+    head: &'a [u8],
+    /// The number of bytes of `head` that hyper has read.
+    sent: usize,
+    /// The bytes that follow `head`. They begin with the requests that are queued in `pipeline`.
+    next: Vec<u8>,
+}
+
+impl One<'_> {
+    /// Queues the package requests that have arrived. They must carry the same login as the current request, which is the
+    /// one that the central proxy has permitted.
+    fn enqueue_new(&self) {
+        let Some((current, _)) = Head::read(self.head) else { return };
+        let has_same_login = |head: &Head<'_>| head.values(LOGIN).eq(current.values(LOGIN));
+        let accepts =
+            |head: &[u8]| Head::read(head).is_some_and(|(head, _)| is_package(&head) && has_same_login(&head));
+        self.pipeline.enqueue(self.next.get(self.pipeline.queued_bytes()..).unwrap_or_default(), accepts);
+    }
 }
 
 impl AsyncRead for One<'_> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.head.is_empty() {
-            let len = self.head.len().min(buf.remaining());
-            buf.put_slice(&self.head.split_to(len));
+        let unsent = &self.head[self.sent..];
+        if !unsent.is_empty() {
+            let len = unsent.len().min(buf.remaining());
+            buf.put_slice(&unsent[..len]);
+            self.sent += len;
             return Poll::Ready(Ok(()));
         }
-        if self.next.is_empty() {
-            // hyper is to learn when the client leaves.
-            let mut space = [MaybeUninit::uninit(); NEXT_MAX];
+        let before = self.next.len();
+        while self.next.len() < NEXT_MAX {
+            let mut space = [MaybeUninit::uninit(); READ_MAX];
             let mut next = ReadBuf::uninit(&mut space);
-            ready!(Pin::new(&mut *self.stream).poll_read(cx, &mut next))?;
+            if Pin::new(&mut *self.stream).poll_read(cx, &mut next)?.is_pending() {
+                break;
+            }
             if next.filled().is_empty() {
+                // The client has disconnected.
                 return Poll::Ready(Ok(()));
             }
-            self.next = Bytes::copy_from_slice(next.filled());
+            self.next.extend_from_slice(next.filled());
         }
+        if self.next.len() > before {
+            self.enqueue_new();
+        }
+        self.pipeline.start_queued(cx);
         Poll::Pending
     }
 }
