@@ -28,7 +28,9 @@ fn body(number: usize) -> Vec<u8> {
 }
 
 fn put(origin: &Origin, numbers: Range<usize>, trouble: &Trouble) {
-    numbers.for_each(|number| origin.put(&path(number), Page::new(body(number)).with(trouble.clone())));
+    for number in numbers {
+        origin.put(&path(number), Page::new(body(number)).saying("Cache-Control: max-age=3600").with(trouble.clone()));
+    }
 }
 
 /// Returns requests to the node as a proxy.
@@ -62,8 +64,12 @@ fn expect_read_ahead(origin: &Origin, node: &Node, connection: &mut Connection) 
     assert_eq!(requests_for(origin, 0..12), 12);
 }
 
+/// Returns the access log's lines for packages, once there are at least this many.
 fn access_log(node: &Node, lines: usize) -> String {
-    let read = || std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
+    let read = || -> String {
+        let log = std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
+        log.split_inclusive('\n').filter(|line| line.contains("/pool/")).collect()
+    };
     node.wait_for(|| read().lines().count() >= lines);
     read()
 }
@@ -213,7 +219,7 @@ fn mirror_that_accepts_few_connections_serves_the_whole_queue() {
 fn long_queues_do_not_starve_another_client() {
     let (origin, node) = pair();
     put(&origin, 0..500, &Trouble::Mute);
-    put(&origin, 500..510, &Trouble::None);
+    put(&origin, 500..501, &Trouble::None);
     let _stuck: Vec<_> = (0..5).map(|at| send(&node.address(), &gets(&origin, at * 100..at * 100 + 100))).collect();
     node.wait_for(|| requests_for(&origin, 0..500) >= 20);
     expect_packages(&mut send(&node.address(), &gets(&origin, 500..501)), 500..501);

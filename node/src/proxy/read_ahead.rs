@@ -120,7 +120,10 @@ impl Reply {
 
     /// Returns whether the body is not cached, so that its source stalls until the client reads it.
     pub fn stalls_its_source(&self) -> bool {
-        matches!(self.content, Content::Passed(_))
+        match &self.content {
+            Content::Growing(reader, _) => reader.download.was_refused_by_store(),
+            content => matches!(content, Content::Passed(_)),
+        }
     }
 }
 

@@ -72,9 +72,10 @@ struct Queued {
 
 struct Started {
     request: Request<()>,
+    /// Declared before `turn`, so that a task whose client has disconnected does not take that for its turn.
+    response: oneshot::Receiver<(Reply, Meter)>,
     /// Dropped when the request's turn has come.
     turn: oneshot::Sender<()>,
-    response: oneshot::Receiver<(Reply, Meter)>,
 }
 
 /// What follows the requests that `Pipeline::enqueue` has accepted.
@@ -234,10 +235,10 @@ async fn read_ahead(
         () = respond.closed() => return Feedback::None,
         prepared = handle(&client, request) => prepared,
     };
+    let (is_refused, download, since) = (reply.may_be_overload(), reply.download(), Instant::now());
     if slot.is_some() && reply.stalls_its_source() && timeout(STALL_TIMEOUT, is_turn).await.is_err() {
         return Feedback::Downloaded(STALL_TIMEOUT);
     }
-    let (is_refused, download, since) = (reply.may_be_overload(), reply.download(), Instant::now());
     let _ = respond.send((reply, meter));
     match download {
         Some(download) => {

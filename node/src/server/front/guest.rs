@@ -20,6 +20,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::head::Head;
+use super::login::Scope;
 use super::package::is_package;
 use crate::os::sendfile::SendfileStream;
 use crate::server::client::{Client, ClientService, Failed, HEAD_BYTES_MAX};
@@ -30,8 +31,6 @@ const NEXT_MAX: usize = 16 * 1024;
 
 /// The number of bytes that are read in one call.
 const READ_MAX: usize = 4096;
-
-const LOGIN: &str = "proxy-authorization";
 
 pub(super) struct Guest {
     client: Arc<Client>,
@@ -67,7 +66,8 @@ impl Guest {
         }
         self.pipeline.clear_unless_next(head);
         let served = OnceLock::new();
-        let one = One { stream, pipeline: &self.pipeline, head, sent: 0, next: Vec::new() };
+        let one =
+            One { stream, pipeline: &self.pipeline, address: self.client.address, head, sent: 0, next: Vec::new() };
         let service = service_fn(|request: Request<Incoming>| {
             let may_stay = request.version() == Version::HTTP_11 && !is_last(request.headers());
             let served = &served;
@@ -121,6 +121,7 @@ fn is_last(fields: &HeaderMap) -> bool {
 struct One<'a> {
     stream: &'a mut SendfileStream,
     pipeline: &'a Pipeline,
+    address: IpAddr,
     head: &'a [u8],
     /// The number of bytes of `head` that hyper has read.
     sent: usize,
@@ -129,13 +130,13 @@ struct One<'a> {
 }
 
 impl One<'_> {
-    /// Queues the package requests that have arrived. They must carry the same login as the current request, which is the
-    /// one that the central proxy has permitted.
+    /// Queues the package requests that have arrived. They must have the same server and login as the current request,
+    /// because the central proxy's permission covers nothing else.
     fn enqueue_new(&self) {
         let Some((current, _)) = Head::read(self.head) else { return };
-        let has_same_login = |head: &Head<'_>| head.values(LOGIN).eq(current.values(LOGIN));
-        let accepts =
-            |head: &[u8]| Head::read(head).is_some_and(|(head, _)| is_package(&head) && has_same_login(&head));
+        let server = |head: &Head<'_>| Scope::of(head, self.address).server;
+        let is_permitted = |head: &Head<'_>| server(head) == server(&current);
+        let accepts = |head: &[u8]| Head::read(head).is_some_and(|(head, _)| is_package(&head) && is_permitted(&head));
         self.pipeline.enqueue(self.next.get(self.pipeline.queued_bytes()..).unwrap_or_default(), accepts);
     }
 }
