@@ -127,7 +127,9 @@ fn queued_packages_come_from_peers() {
     expect_packages(&mut send(&nodes[0].address(), &gets(&origin, 1..4)), 1..4);
     nodes[0].wait_for_objects(3);
     let mut connection = send(&nodes[1].address(), &gets(&origin, 0..4));
-    nodes[1].wait_for_objects(3);
+    // The first response is still withheld, so only read-ahead can have requested these bytes.
+    let queued: u64 = (1..4).map(|number| body(number).len() as u64).sum();
+    nodes[1].wait_for(|| nodes[1].status()["traffic"]["bytes_from_peers"].as_u64().unwrap() >= queued);
     origin.release();
     expect_packages(&mut connection, 0..4);
     assert_eq!(requests_for(&origin, 0..4), 4);
