@@ -1,4 +1,4 @@
-//! Tests of the store as a whole, and what the tests of its parts are made of.
+//! Tests of the whole store, and helpers for the tests of its submodules.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub(super) fn options(dir: &TempDir, clock: &Clock) -> Options {
     Options { dir: dir.path().to_owned(), size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() }
 }
 
-/// A store at a time that stands still.
+/// Opens a store with a clock that only the test advances.
 pub(super) fn store_in(dir: &TempDir) -> (Store, Clock) {
     let clock = Clock::manual(Timestamp(1_000_000_000_000));
     (Store::open(options(dir, &clock)).unwrap(), clock)
@@ -28,7 +28,7 @@ pub(super) fn plan(url: &str, total: Option<u64>) -> Plan {
     Plan { key: url.key_hash(), url, class: Class::Package, head, total, digest: None, confirmed_at: None }
 }
 
-/// A content that has come whole and is still to be published.
+/// Returns a complete download that has not been published yet.
 fn sealed(store: &Store, url: &str, content: &[u8]) -> Arc<Growing> {
     let growing = store.begin(plan(url, Some(content.len() as u64))).unwrap();
     growing.write_at(0, content).unwrap();
@@ -37,7 +37,7 @@ fn sealed(store: &Store, url: &str, content: &[u8]) -> Arc<Growing> {
     growing
 }
 
-/// Stores a content.
+/// Stores `content` under `url`.
 pub(super) async fn put(store: &Store, url: &str, content: &[u8]) -> Arc<Entry> {
     sealed(store, url, content).publish().unwrap()
 }
@@ -59,7 +59,7 @@ pub(super) fn flip(store: &Store, url: &str, at: u64) {
 const A: &str = "http://example.org/a";
 const B: &str = "http://example.org/b";
 
-/// Otherwise each download would hold a thread and its memory until the disk has caught up.
+/// If publishing waited for the disk, each download would hold a thread and its memory until the disk caught up.
 #[tokio::test]
 async fn nobody_waits_for_a_disk_that_does_not_keep_up() {
     let dir = tempfile::tempdir().unwrap();
@@ -84,7 +84,7 @@ async fn nobody_waits_for_a_disk_that_does_not_keep_up() {
     assert!(written.iter().all(is_on_disk));
 }
 
-/// A reader that has seen that something is not there knows that it is still not.
+/// Readers rely on an unchanged count to know that a missing entry is still missing.
 #[tokio::test]
 async fn all_that_look_ups_come_to_see_is_counted() {
     let dir = tempfile::tempdir().unwrap();
@@ -101,7 +101,7 @@ async fn all_that_look_ups_come_to_see_is_counted() {
     store.link(&entry, key(B), Url::parse(B).unwrap()).await.unwrap();
     assert!(has_changed());
     store.settle();
-    // Objects that have reached the disk may be counted again.
+    // Objects can be counted a second time when they are written to the index.
     has_changed();
     assert!(store.lookup(key(B)).await.unwrap().is_some() && !has_changed());
     drop(growing);
@@ -129,11 +129,11 @@ async fn use_is_written_while_the_store_is_open() {
     store.flush_touched();
     assert_eq!((on_disk(A).uses(), on_disk(A).used_at()), (11, clock.now()));
     assert_eq!(on_disk(B).confirmed_at(), clock.now());
-    // An object in constant use is not noted anew, and written all the same.
+    // An object in constant use is not registered again, but its statistics are still written.
     store.touch(&store.lookup_hot(&key(A)).unwrap().entry, clock.now());
     store.flush_touched();
     assert_eq!(on_disk(A).uses(), 12);
-    // An idle object is let go, and a removed one does not come back.
+    // An idle object is no longer tracked, and a removed object is not restored.
     clock.advance(Duration::from_secs(61));
     store.flush_touched();
     assert!(store.touched().is_empty());
@@ -187,7 +187,7 @@ async fn room_is_claimed_before_it_is_used() {
     let first = store.begin(plan(A, Some(40 << 20))).unwrap();
     let too_large = store.begin(plan(B, Some(40 << 20))).err().unwrap();
     assert_eq!(too_large.cause, Cause::TooLarge { limit: 24 << 20 });
-    // Of unknown length: it begins, and ends where there is no more room.
+    // A download of unknown length starts, and fails when the space runs out.
     let second = store.begin(plan(B, None)).unwrap();
     let piece = vec![1; 1 << 20];
     let written = (0..40).find_map(|i| second.write_at(i << 20, &piece).err().map(|fault| (i, fault)));
@@ -206,7 +206,7 @@ async fn what_goes_for_an_unknown_length_does_not_depend_on_its_pieces() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
         put(&store, A, &vec![7; 1_000_000]).await;
-        // Of 64 MiB there are 59 left: room for seven steps of 8, and not for the eighth, also if the object went.
+        // 59 of 64 MiB are left. That fits seven steps of 8 MiB but not an eighth, even if the object were evicted.
         let _other = store.begin(plan("http://example.org/other", Some(4 << 20))).unwrap();
         let growing = store.begin(plan(B, None)).unwrap();
         let piece = vec![1; size as usize];
@@ -225,12 +225,12 @@ async fn after_a_kill_what_nothing_names_is_removed() {
     let orphan = put(&store, B, &[2; 200_000]).await;
     store.settle();
     let files = store.0.files.clone();
-    // As a kill leaves it: no mark of a clean stop, and of one object the entry is gone.
+    // Simulate a crash: the clean shutdown marker is missing, and so is the entry of one object.
     drop(store);
     std::fs::remove_file(files.entry(&orphan.object, &orphan.key)).unwrap();
     std::fs::remove_file(files.path("index.redb")).unwrap();
     let store = loop {
-        // The threads of the one before let go of the folder.
+        // The threads of the previous store may not have released the directory yet.
         match Store::open(options(&dir, &clock)) {
             Ok(store) => break store,
             Err(_) => std::thread::yield_now(),
@@ -252,7 +252,7 @@ async fn what_comes_during_the_scan_is_not_taken_for_a_remnant() {
     let entry = put(&store, A, &[1; 200_000]).await;
     let files = &store.0.files;
     let record_path = files.entry(&entry.object, &entry.key);
-    // Its entry has been written, its object gets its name before the lock is free.
+    // The entry file has been written, and the object is renamed into place before the lock is released.
     let aside = dir.path().join("aside");
     let naming = store.naming();
     std::fs::rename(files.object(&entry.object), &aside).unwrap();
@@ -263,7 +263,7 @@ async fn what_comes_during_the_scan_is_not_taken_for_a_remnant() {
         scan.join().unwrap();
     });
     assert!(record_path.exists());
-    // The other way round: what looked like an orphan has its entry by then, or somebody needs it.
+    // Conversely, an apparent orphan has an entry file or is needed by the time the lock is taken.
     let record = std::fs::read(files.entry(&entry.object, &entry.key)).unwrap();
     std::fs::remove_file(files.entry(&entry.object, &entry.key)).unwrap();
     files.remove_orphans(|| (), |object| *object == entry.object).unwrap();
@@ -286,15 +286,15 @@ async fn what_is_removed_during_the_scan_does_not_come_back() {
     store.remove_entry(&entry);
     store.take_in(&path);
     assert!(store.lookup(entry.key).await.unwrap().is_none());
-    // The same for who has opened it meanwhile, and who has synced it.
+    // Opening or syncing the object in the meantime must not restore it either.
     store.keep_hot(&entry, &blob);
     store.put_or_delete(&entry);
     assert!(store.lookup_hot(&entry.key).is_none() && store.lookup(entry.key).await.unwrap().is_none());
-    // A copy that lies there when nothing is known of it is taken in.
+    // An entry file is added to the index if its key is unknown.
     store.settle();
     let again = put(&store, B, &[1; 1000]).await;
     assert_eq!(again.object, entry.object);
-    // The removal ends with the deletion of the copy.
+    // A removal is complete once the entry file has been deleted.
     while !store.0.index.is_unknown(&entry.key) {
         std::thread::yield_now();
     }
@@ -338,7 +338,7 @@ fn what_is_just_being_published_is_removed_too() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let entry = Arc::new(Entry::new(&plan(A, Some(1)), ObjectId([1; 32]), 1, clock.now()));
-    // Its files have their names, and look-ups do not see it yet.
+    // The files have been renamed into place, but lookups do not see the entry yet.
     let naming = store.naming();
     let (done, removal) = channel();
     std::thread::scope(|scope| {
@@ -354,7 +354,7 @@ fn what_is_just_being_published_is_removed_too() {
 async fn what_was_forgotten_on_purpose_is_gone_on_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    // One that the index knows, and one that still waits to be synced.
+    // One object is indexed, and the other is still waiting to be synced.
     let known = put(&store, A, b"a").await;
     store.settle();
     let (waiting, _) = sealed(&store, B, b"b").publish_now().unwrap();
@@ -375,14 +375,14 @@ async fn of_two_versions_that_a_kill_has_left_the_newer_stays() {
     clock.advance(Duration::from_secs(1));
     let (new, _) = sealed(&store, A, b"new").publish_now().unwrap();
     let known = || store.0.index.look_up(&key(A)).unwrap().unwrap().object;
-    // As after a kill before the index was written.
+    // Simulate a crash before the index was written.
     store.0.index.forget_pending(&[Change::Put(new.clone())]);
     assert_eq!(known(), old.object);
     store.take_in(&store.0.files.entry(&new.object, &new.key));
     assert_eq!(known(), new.object);
     store.settle();
     assert!(known() == new.object && !old_path.exists());
-    // And after one before the older one's files were deleted.
+    // Simulate a crash before the files of the older version were deleted.
     std::fs::write(&old_path, copy).unwrap();
     store.take_in(&old_path);
     assert!(known() == new.object && !old_path.exists());
@@ -402,7 +402,7 @@ async fn what_goes_before_it_is_on_disk_leaves_nothing() {
     assert_eq!((left(&older), left(&newer)), (3, 3));
     store.put_or_delete(&older);
     assert_eq!((left(&older), left(&newer)), (0, 3));
-    // An object that equals the next one is needed.
+    // An object is kept if the next version has identical content.
     let same = publish(&[2; 200_000]);
     store.put_or_delete(&newer);
     store.put_or_delete(&same);
@@ -470,14 +470,14 @@ async fn what_broken_off_downloads_have_left_counts_and_goes_first() {
     drop(store);
     let store = Store::open(options(&dir, &clock)).unwrap();
     assert!((used..used + PIECE).contains(&store.usage().bytes), "{}", store.usage().bytes);
-    // One is taken up, twice even: it counts once, and is nobody's leftover before both have let go of it.
+    // A download that is resumed twice counts once, and becomes a leftover only after both handles are dropped.
     let taken_up = store.take_up(key(&url(0))).unwrap();
     drop(store.take_up(key(&url(0))).unwrap());
     assert!((used..used + PIECE).contains(&store.usage().bytes), "{}", store.usage().bytes);
     let new = store.begin(plan(B, Some(2 * PIECE))).unwrap();
     assert_eq!((left(&store), store.usage().evictions), (vec![0, 2, 3, 4], 0), "the oldest that is in nobody's hand");
     drop((new, taken_up));
-    // Nobody has come back for them in a week.
+    // The leftovers have now gone unused for more than a week.
     clock.advance(Duration::from_secs(4 * 86_400 + 1));
     store.sweep_leftovers();
     assert_eq!(left(&store), [3, 4]);
@@ -496,15 +496,15 @@ async fn many_changes_neither_pile_up_nor_wait_for_each_other() {
     };
     put(0, 2);
     store.settle();
-    // The first of them leaves an object that nobody needs. To delete it the writer waits for the lock that a scan holds when it
-    // hands over what it has found; what comes meanwhile stays pending.
+    // The first change leaves an unreferenced object. To delete it, the writer waits for the `naming` lock, which a
+    // scan holds while it adds entries. Later changes stay pending in the meantime.
     let naming = store.naming();
     (0..MANY).for_each(|i| put(i, 1));
     assert_eq!(store.0.index.pending_len(), MANY);
     drop(naming);
     store.wait_for_writer();
     assert!(store.0.index.pending_len() < PENDING_MAX);
-    // Some are on disk by now, the others are not: all go.
+    // The removal covers both the written and the pending entries.
     assert_eq!(store.remove_prefix("http://example.org/many/".into(), |_| true).await.unwrap(), MANY as u64);
     assert!(store.0.index.pending_len() <= PENDING_MAX);
     while store.0.index.pending_len() > 0 {
@@ -530,7 +530,7 @@ async fn what_could_not_be_written_for_long_is_found_by_the_next_scan() {
     assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().object, entry.object);
 }
 
-/// Other nodes, as far as they have been told of.
+/// A watcher whose knowledge of other nodes is set by the test.
 #[derive(Default)]
 struct Others(Mutex<HashMap<KeyHash, Copies>>);
 
@@ -558,7 +558,7 @@ async fn what_only_this_node_has_goes_last_however_old_it_is() {
     let url = |kind: &str, i: u64| format!("http://example.org/{kind}{i}");
     let kinds = ["sole", "duplicate", "spare"];
     let content = |kind: &str, i: u64| format!("{kind:>16}{i:>16}").repeat(PIECE / 32).into_bytes();
-    // The longer ago the less others have it, and what they have is in use.
+    // The oldest objects have the fewest copies, so age alone would evict them in the wrong order.
     for (kind, copies) in kinds.into_iter().zip([Copies::Sole, Copies::Duplicate, Copies::Spare]) {
         for i in 0..20 {
             others.0.lock().insert(key(&url(kind, i)), copies);
@@ -568,7 +568,7 @@ async fn what_only_this_node_has_goes_last_however_old_it_is() {
         clock.advance(Duration::from_secs(86_400));
     }
     let gone = || kinds.map(|kind| (0..20).filter(|i| store.0.index.is_unknown(&key(&url(kind, *i)))).count());
-    // There is room for 64 in all.
+    // The cache can hold 64 objects in total.
     for (more, expected) in [(4, [0, 0, 0]), (6, [0, 0, 6]), (14, [0, 0, 20]), (19, [0, 19, 20])] {
         for i in 0..more {
             put(&store, &url(&format!("{more}-"), i), &content(&more.to_string(), i)).await;
@@ -597,7 +597,7 @@ async fn what_is_too_much_goes_behind_the_requests() {
         put(&store, &format!("http://example.org/{i}"), &vec![i; PIECE as usize]).await;
     }
     store.settle();
-    // From now on there is room for 14 of them.
+    // From now on, the cache can hold 14 objects.
     let evictor = store.0.evictor.lock().take();
     store.set_aside(50 * PIECE);
     drop(store.begin(plan(A, Some(PIECE))).unwrap());
@@ -613,7 +613,7 @@ async fn what_is_too_much_goes_behind_the_requests() {
     assert!(store.usage().objects >= 13, "and no more than that: {}", store.usage().objects);
     store.close();
     drop(store);
-    // The limit has been lowered while the node was off.
+    // The limit was lowered while the node was down.
     let store = Store::open(Options { size: CacheSize::Bytes(5 * PIECE), ..options(&dir, &clock) }).unwrap();
     wait_for(&store, 5);
 }
@@ -644,7 +644,7 @@ async fn what_cannot_be_read_for_another_reason_is_not_damaged() {
     for error in [Errno::MFILE, Errno::NOMEM, Errno::ACCESS, Errno::NOTCONN, Errno::STALE] {
         assert!(!store.drop_damaged(&entry, &fault(error)) && is_known(), "{error}");
     }
-    // When the whole folder is gone, a missing file says nothing of its object.
+    // When the whole cache directory is gone, a missing file does not mean that its object is damaged.
     std::fs::rename(dir.path().join("partial"), dir.path().join("away")).unwrap();
     assert!(!store.drop_damaged(&entry, &fault(Errno::NOENT)) && is_known());
     std::fs::rename(dir.path().join("away"), dir.path().join("partial")).unwrap();

@@ -14,7 +14,7 @@ fn content(len: usize) -> Vec<u8> {
     (0..len).map(|i| (i * 37 % 241) as u8 ^ (i >> 16) as u8).collect()
 }
 
-/// A stored object, opened as after a start.
+/// Stores an object and opens it unverified, as after a restart.
 async fn stored(store: &Store, content: &[u8]) -> (Arc<Entry>, Blob) {
     let entry = put(store, URL, content).await;
     let blob = Blob::open(store.files(), &entry, store.clock()).unwrap();
@@ -68,13 +68,13 @@ async fn damage_is_seen_in_each_group_and_only_there() {
         }
         let blob = open();
         assert!(matches!(blob.check_all().unwrap_err().cause, Cause::Corrupt { .. }));
-        // Nothing more is handed out of an object that is known to be damaged.
+        // An object that is known to be damaged serves no more bytes.
         assert!(blob.ready(0..1, blob.clock.now()).is_none() && blob.check(0..1).is_err());
     }
 }
 
-/// Drops what has been synced from the page cache, the beginning at least. The kernel keeps a page for which it has some use at this
-/// moment, as for a commit of its journal: it is told until that is over.
+/// Drops at least the start of a synced object from the page cache. The request is repeated because the kernel keeps
+/// pages that are temporarily in use, for example during a journal commit.
 fn forget(store: &Store, entry: &Entry) {
     let mapping = Mapping::new(File::open(store.files().object(&entry.object)).unwrap(), entry.size).unwrap();
     mapping.file().sync_all().unwrap();
@@ -94,7 +94,7 @@ async fn what_comes_from_the_disk_again_is_checked_again_after_a_day() {
     let (entry, blob) = stored(&store, &content).await;
     let modified = File::open(store.files().object(&entry.object)).unwrap().metadata().unwrap().modified().unwrap();
     blob.check_all().unwrap();
-    // A disk that returns other bytes than it got leaves the times of the file alone.
+    // Silent disk corruption does not change the file's timestamps.
     flip(&store, URL, 5);
     let file = File::options().write(true).open(store.files().object(&entry.object)).unwrap();
     file.set_modified(modified).unwrap();

@@ -25,8 +25,8 @@ fn sha256(bytes: &[u8]) -> Digest {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// Pieces of any size in any order, hashed now and then, from the file or as they are at hand, with or without a known length: the
-    /// name is the plain hash.
+    /// The object's name is the plain BLAKE3 hash regardless of the size and order of the pieces, of when and from
+    /// where they are hashed, and of whether the length is known.
     #[test]
     fn the_name_is_the_hash_however_it_comes(
         len in prop_oneof![Just(0), Just(1), Just(G - 1), Just(G), Just(G + 1), Just(2 * G), 1..5 * G],
@@ -75,7 +75,7 @@ async fn the_first_piece_waits_for_no_disk() {
         assert_eq!((files(), growing.at_hand(0..1000).unwrap()), (0, content.slice(..1000)));
         growing
     };
-    // It is on the disk as soon as more comes, or it has to last.
+    // The first piece is written to disk when more data arrives or when it must be persisted.
     let growing = begin();
     growing.write_parts_at(1000, &[content.slice(1000..2000)]).unwrap();
     assert_eq!((files(), growing.at_hand(0..2000).unwrap()), (1, content.slice(..2000)));
@@ -84,7 +84,7 @@ async fn the_first_piece_waits_for_no_disk() {
     growing.suspend().unwrap();
     assert_eq!(store.take_up(growing.plan().key).unwrap().bytes(0..1000).unwrap(), content.slice(..1000));
     growing.discard();
-    // A discarded download never has a name there.
+    // A discarded download never appears in the directory.
     let growing = begin();
     growing.discard();
     growing.write_parts_at(1000, &[content.slice(1000..)]).unwrap();
@@ -92,7 +92,7 @@ async fn the_first_piece_waits_for_no_disk() {
     growing.publish().unwrap();
     assert_eq!((files(), growing.at_hand(0..2 * GROUP).unwrap()), (0, content.clone()));
     assert!(store.lookup(growing.plan().key).await.unwrap().is_none());
-    // Once the disk has given trouble it is asked first, until it is well again.
+    // After a disk error, new downloads create their file immediately until the disk recovers.
     let growing = begin();
     fs::rename(&partial, dir.path().join("away")).unwrap();
     assert!(growing.write_parts_at(1000, &[content.slice(1000..2000)]).is_err());
@@ -153,7 +153,7 @@ fn parts_are_written_one_after_the_other() {
     use std::io::{Read, Seek};
     let mut file = tempfile::tempfile().unwrap();
     let content = content(70_000);
-    // More parts than the kernel takes at once, and empty ones.
+    // Use more parts than the kernel accepts in one call, including empty ones.
     let mut parts: Vec<_> = content.chunks(50).flat_map(|part| [IoSlice::new(part), IoSlice::new(&[])]).collect();
     write_all_at(&file, &mut parts, 3).unwrap();
     write_all_at(&file, &mut [], 3).unwrap();
@@ -174,7 +174,7 @@ async fn what_was_not_sealed_is_not_published_and_leaves_nothing() {
     assert!(store.lookup(growing.plan().key).await.unwrap().is_none());
     growing.discard();
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
-    // Present readers go on.
+    // Existing readers can continue.
     assert_eq!(growing.bytes(0..10).unwrap(), vec![0; 10]);
     drop(growing);
     assert_eq!(store.usage().bytes, 0);
@@ -219,7 +219,7 @@ fn a_suspended_download_is_taken_up_where_it_was() {
     assert_eq!(growing.seal(3 * GROUP).unwrap().0, *blake3::hash(&content).as_bytes());
     growing.suspend().unwrap();
     drop(growing);
-    // A torn record, another length, or no record: as if nothing had come.
+    // A damaged journal, a different file length or a missing journal prevents resuming.
     let (journal, file) = (store.files().journal(&key), store.files().partial(&key));
     let record = fs::read(&journal).unwrap();
     for end in [0, 1, record.len() / 2, record.len() - 1] {
@@ -296,7 +296,8 @@ async fn a_newer_download_of_the_same_key_wins() {
     let newer = store.begin(plan(URL, Some(10))).unwrap();
     newer.write_at(0, &[2; 10]).unwrap();
     newer.seal(10).unwrap();
-    // It is whole for who reads it, but nobody finds it, before the newer one is there or after.
+    // The older download is complete for its readers, but lookups never find it, before or after the newer one is
+    // published.
     older.publish().unwrap();
     assert!(store.lookup(older.plan().key).await.unwrap().is_none());
     let entry = newer.publish().unwrap();
@@ -323,7 +324,8 @@ fn what_the_disk_has_changed_is_not_taken_up() {
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[!byte[0]], at).unwrap();
     };
-    // In a whole group, behind it, in a part that came ahead; what has not come may be anything.
+    // Damage is detected in a complete group, after it, and in a part that arrived out of order. Missing ranges are not
+    // checked.
     for (at, is_there) in
         [(70, true), (GROUP + 4, true), (3 * GROUP + 6, true), (GROUP + 5, false), (4 * GROUP - 1, false)]
     {
@@ -331,7 +333,7 @@ fn what_the_disk_has_changed_is_not_taken_up() {
         flip(at);
         assert_eq!(store.take_up(key).is_none(), is_there, "{at}");
     }
-    // A record of an earlier version has no check sum.
+    // A journal written by an earlier version has no checksum.
     suspended();
     let record = fs::read(store.files().journal(&key)).unwrap();
     let record = files::unsealed(&record).unwrap();

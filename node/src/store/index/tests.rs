@@ -21,13 +21,13 @@ fn objects_are_counted_once_and_go_with_their_last_key() {
     let batch = [Change::Put(a.clone()), Change::Put(b.clone())];
     assert!(index.commit(&batch).unwrap().objects.is_empty());
     assert_eq!((index.objects(), index.bytes()), (1, 10));
-    // A new version under the first key: the object is still named by the second.
+    // The first key gets a new version, but the second key still refers to the old object.
     let newer = entry("http://example.org/a", 2, 7);
     let left = index.commit(&[Change::Put(newer.clone())]).unwrap();
     assert_eq!((left.entries, left.objects.len()), (vec![(a.object, a.key)], 0));
     assert_eq!((index.objects(), index.bytes()), (2, 17));
     assert_eq!(index.commit(&[Change::Remove(b.key)]).unwrap().objects, vec![b.object]);
-    // Confirmed again with the same object: nothing is superfluous.
+    // Storing the same object again leaves no files to delete.
     let left = index.commit(&[Change::Put(newer.clone())]).unwrap();
     assert_eq!((left.entries.len(), left.objects.len(), index.objects()), (0, 0, 1));
     drop(index);
@@ -106,7 +106,7 @@ fn what_waits_for_the_disk_is_counted_as_it_comes() {
         let change = if dice[2] % 4 == 0 { Change::Remove(entry.key) } else { Change::Put(entry) };
         index.announce(&change);
         batch.push(change);
-        // A change that was taken out of the queue is written a little later than newer ones.
+        // Sometimes a dequeued change is written slightly later than newer changes.
         if dice[2] % 16 == 1 {
             index.commit(&batch[..batch.len() / 2]).unwrap();
             index.forget_pending(&batch[..batch.len() / 2]);
@@ -146,7 +146,7 @@ fn a_changed_bit_and_a_lost_entry_are_damage() {
         index.commit(&[Change::Put(a.clone()), Change::Put(b.clone())]).unwrap();
     };
     fill();
-    // As an earlier version wrote it.
+    // Write the entry without a checksum, as earlier versions did.
     write(&path, &a.key, Some(&postcard::to_allocvec(&EntryOnDisk::from(&*a)).unwrap()));
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
     index.check(true).unwrap();
