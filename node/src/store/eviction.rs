@@ -151,7 +151,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
-    fn room_keeps_the_limit_and_the_reserve() {
+    fn surplus_respects_size_limit_and_free_reserve() {
         let space = Space { total: 1000, free: 300 };
         let room = Room { stored: 200, unmovable: 100, limit: 400, space };
         assert_eq!((room.surplus(0), room.surplus(100), room.surplus(150)), (0, 0, 50), "the limit");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_gone_counts_as_free_before_the_file_system_says_so() {
+    fn evicted_bytes_count_as_free_before_file_system_reports_them() {
         let space = Space { total: 1000, free: 50 };
         let before = Room { stored: 500, unmovable: 0, limit: 5000, space };
         assert_eq!(before.surplus(100), 100);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_big_the_unused_and_the_old_go_first() {
+    fn large_unused_and_idle_objects_have_lower_value() {
         let now = Timestamp(1_000_000_000);
         let base = Candidate {
             class: Class::Package,
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_have_goes_before_what_they_have_not() {
+    fn duplicates_are_evicted_before_sole_copies() {
         let of = |class, copies, is_superseded| {
             let at = Timestamp(0);
             Candidate { class, size: 1, uses: 1, stored_at: at, used_at: at, copies, is_superseded }.tier()
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn images_that_nobody_wants_again_leave_the_packages_alone() {
+    fn sampling_large_objects_improves_package_hit_ratio() {
         let (with, without) = (hits_of_packages(16), hits_of_packages(0));
         assert!(with > without + 0.1, "{with} with large ones in the sample, {without} without");
     }

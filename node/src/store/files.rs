@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_torn_seal_is_noticed_at_every_byte() {
+    fn checksum_detects_truncation_and_damage_at_every_byte() {
         let whole = sealed(b"some entry");
         assert_eq!(unsealed(&whole), Some(&b"some entry"[..]));
         for end in 0..whole.len() {
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_not_followed() {
+    fn symbolic_links_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         let (target, link) = (dir.path().join("a"), dir.path().join("b"));
         fs::write(&target, b"x").unwrap();

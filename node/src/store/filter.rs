@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_added_is_never_lacking_and_most_else_is() {
+    fn filter_has_no_false_negatives_and_few_false_positives() {
         let filter = Filter::new(false);
         assert!(!filter.lacks(&key(0)), "nobody knows yet");
         (0..100_000).for_each(|number| filter.add(&key(number)));

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_root_of_the_list_is_the_plain_hash() {
+    fn root_of_chaining_values_equals_plain_hash() {
         for len in [65_537, 100_000, 131_072, 131_073, 196_608, 262_144, 262_145, 1_000_003] {
             let content: Vec<u8> = (0..len).map(|i| (i * 31 % 253) as u8).collect();
             let values: Vec<_> =

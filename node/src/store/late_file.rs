@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_piece_is_at_hand_before_there_is_a_file_and_after() {
+    fn first_piece_is_readable_before_and_after_file_creation() {
         let late = LateFile::default();
         assert!(late.at_hand(0..1).is_none() && late.get().is_none());
         let piece = Bytes::from_static(b"01234");
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_gives_way_to_another() {
+    fn dropped_piece_can_be_replaced() {
         let late = LateFile::default();
         assert!(late.hold(&Bytes::from_static(b"a")));
         late.forget();

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_object_is_found_by_its_content_and_by_other_urls() {
+    async fn linked_object_is_found_by_digest_and_other_urls() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
         let entry = put(&store, URL, b"content").await;
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_names_go_together() {
+    async fn removing_url_key_also_removes_digest_key() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
         let entry = put(&store, URL, b"content").await;
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_only_md5_is_not_found_by_its_content() {
+    async fn md5_digest_gets_no_digest_key() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
         let entry = put(&store, URL, b"content").await;

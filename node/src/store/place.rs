@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_is_gone_is_told_from_a_folder_that_is_gone() {
+    fn unmounted_disk_is_distinguished_from_deleted_directory() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("a/cache");
         let files = Files::create(&root).unwrap();

@@ -59,7 +59,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_a_bitmap(inserts in prop::collection::vec((0u64..64, 0u64..20), 0..20), at in 0u64..90) {
+        fn random_inserts_match_a_bitmap(inserts in prop::collection::vec((0u64..64, 0u64..20), 0..20), at in 0u64..90) {
             let mut ranges = Ranges::default();
             let mut model = [false; 90];
             for (start, len) in inserts {

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_ends_with_its_month_and_a_wrong_clock_begins_anew() {
+    fn round_restarts_after_a_month_or_when_clock_goes_back() {
         let (start, late) = (Timestamp(5), Timestamp(5) + ROUND);
         let round = Round { started: start, next: Some(7) };
         assert_eq!(round.at(late), round, "it is late, and goes on where it is");
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_are_read_in_a_month_across_restarts_and_the_damaged_go() {
+    async fn scrub_covers_all_objects_across_restarts_and_removes_damaged_ones() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, clock) = store_in(&dir);
         for i in 0..20u8 {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stop_in_the_middle_of_an_object_comes_back_to_it() {
+    async fn interrupted_scrub_repeats_current_object() {
         let dir = tempfile::tempdir().unwrap();
         let (store, clock) = store_in(&dir);
         put(&store, "http://example.org/p", &vec![1; 100_000]).await;

@@ -61,7 +61,7 @@ const B: &str = "http://example.org/b";
 
 /// If publishing waited for the disk, each download would hold a thread and its memory until the disk caught up.
 #[tokio::test]
-async fn nobody_waits_for_a_disk_that_does_not_keep_up() {
+async fn slow_disk_does_not_block_publishing() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let (go_on, wait) = channel::<()>();
@@ -86,7 +86,7 @@ async fn nobody_waits_for_a_disk_that_does_not_keep_up() {
 
 /// Readers rely on an unchanged count to know that a missing entry is still missing.
 #[tokio::test]
-async fn all_that_look_ups_come_to_see_is_counted() {
+async fn every_newly_visible_entry_is_counted() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let mut before = store.revealed();
@@ -111,7 +111,7 @@ async fn all_that_look_ups_come_to_see_is_counted() {
 }
 
 #[tokio::test]
-async fn use_is_written_while_the_store_is_open() {
+async fn usage_statistics_are_written_before_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     for url in [A, B] {
@@ -145,7 +145,7 @@ async fn use_is_written_while_the_store_is_open() {
 }
 
 #[tokio::test]
-async fn what_was_confirmed_in_the_future_was_never() {
+async fn future_revalidation_time_is_reset() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     put(&store, A, &[1; 10]).await;
@@ -162,7 +162,7 @@ async fn what_was_confirmed_in_the_future_was_never() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_known_without_the_disk_once_all_has_been_read() {
+async fn miss_needs_no_disk_access_after_full_index_read() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     assert!(store.0.index.lacks(&key(A)), "it is empty");
@@ -181,7 +181,7 @@ async fn what_is_not_there_is_known_without_the_disk_once_all_has_been_read() {
 }
 
 #[tokio::test]
-async fn room_is_claimed_before_it_is_used() {
+async fn download_reserves_space_before_writing() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let first = store.begin(plan(A, Some(40 << 20))).unwrap();
@@ -201,7 +201,7 @@ async fn room_is_claimed_before_it_is_used() {
 }
 
 #[tokio::test]
-async fn what_goes_for_an_unknown_length_does_not_depend_on_its_pieces() {
+async fn eviction_for_unknown_length_is_independent_of_piece_size() {
     for size in [100_000, 200_000, 300_000, 700_000, 1_000_000, 3_000_000] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
@@ -217,7 +217,7 @@ async fn what_goes_for_an_unknown_length_does_not_depend_on_its_pieces() {
 }
 
 #[tokio::test]
-async fn after_a_kill_what_nothing_names_is_removed() {
+async fn orphaned_objects_are_removed_after_crash() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let kept = put(&store, A, &[1; 200_000]).await;
@@ -246,7 +246,7 @@ async fn after_a_kill_what_nothing_names_is_removed() {
 }
 
 #[tokio::test]
-async fn what_comes_during_the_scan_is_not_taken_for_a_remnant() {
+async fn object_published_during_scan_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let entry = put(&store, A, &[1; 200_000]).await;
@@ -276,7 +276,7 @@ async fn what_comes_during_the_scan_is_not_taken_for_a_remnant() {
 }
 
 #[tokio::test]
-async fn what_is_removed_during_the_scan_does_not_come_back() {
+async fn entry_removed_during_scan_is_not_restored() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let entry = put(&store, A, &[1; 1000]).await;
@@ -304,7 +304,7 @@ async fn what_is_removed_during_the_scan_does_not_come_back() {
 }
 
 #[tokio::test]
-async fn what_is_confirmed_after_its_removal_does_not_come_back() {
+async fn revalidation_does_not_restore_removed_entry() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let mut head = plan(A, None).head;
@@ -322,7 +322,7 @@ async fn what_is_confirmed_after_its_removal_does_not_come_back() {
 }
 
 #[tokio::test]
-async fn what_has_been_replaced_while_it_was_read_is_not_damaged() {
+async fn object_replaced_during_read_is_not_reported_as_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let old = put(&store, A, b"old").await;
@@ -334,7 +334,7 @@ async fn what_has_been_replaced_while_it_was_read_is_not_damaged() {
 }
 
 #[test]
-fn what_is_just_being_published_is_removed_too() {
+fn removal_includes_object_being_published() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let entry = Arc::new(Entry::new(&plan(A, Some(1)), ObjectId([1; 32]), 1, clock.now()));
@@ -351,7 +351,7 @@ fn what_is_just_being_published_is_removed_too() {
 }
 
 #[tokio::test]
-async fn what_was_forgotten_on_purpose_is_gone_on_disk() {
+async fn purge_is_persisted_before_it_returns() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     // One object is indexed, and the other is still waiting to be synced.
@@ -365,7 +365,7 @@ async fn what_was_forgotten_on_purpose_is_gone_on_disk() {
 }
 
 #[tokio::test]
-async fn of_two_versions_that_a_kill_has_left_the_newer_stays() {
+async fn scan_keeps_newer_of_two_versions_after_crash() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let old = put(&store, A, b"old").await;
@@ -389,7 +389,7 @@ async fn of_two_versions_that_a_kill_has_left_the_newer_stays() {
 }
 
 #[tokio::test]
-async fn what_goes_before_it_is_on_disk_leaves_nothing() {
+async fn object_removed_before_sync_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let publish = |content: &[u8]| sealed(&store, A, content).publish_now().unwrap().0;
@@ -419,7 +419,7 @@ async fn what_goes_before_it_is_on_disk_leaves_nothing() {
 }
 
 #[test]
-fn only_downloads_that_can_be_taken_up_survive_a_start() {
+fn only_resumable_downloads_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     for (url, journalled) in [(A, true), (B, false)] {
@@ -447,7 +447,7 @@ fn only_downloads_that_can_be_taken_up_survive_a_start() {
 }
 
 #[tokio::test]
-async fn what_broken_off_downloads_have_left_counts_and_goes_first() {
+async fn interrupted_downloads_count_as_used_and_are_evicted_first() {
     const PIECE: u64 = 10 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
@@ -485,7 +485,7 @@ async fn what_broken_off_downloads_have_left_counts_and_goes_first() {
 }
 
 #[tokio::test]
-async fn many_changes_neither_pile_up_nor_wait_for_each_other() {
+async fn bulk_changes_stay_bounded_and_do_not_deadlock() {
     const MANY: usize = PENDING_MAX + CHANGES_MAX;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
@@ -514,7 +514,7 @@ async fn many_changes_neither_pile_up_nor_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn what_could_not_be_written_for_long_is_found_by_the_next_scan() {
+async fn unwritten_entries_are_recovered_by_next_scan() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let entry = put(&store, A, &[1; 1000]).await;
@@ -549,7 +549,7 @@ impl Watcher for Others {
 }
 
 #[tokio::test]
-async fn what_only_this_node_has_goes_last_however_old_it_is() {
+async fn sole_copy_is_evicted_last_regardless_of_age() {
     const PIECE: usize = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
@@ -589,7 +589,7 @@ async fn what_only_this_node_has_goes_last_however_old_it_is() {
 }
 
 #[tokio::test]
-async fn what_is_too_much_goes_behind_the_requests() {
+async fn excess_is_evicted_in_background() {
     const PIECE: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
@@ -619,7 +619,7 @@ async fn what_is_too_much_goes_behind_the_requests() {
 }
 
 #[test]
-fn only_a_lock_that_somebody_has_keeps_a_node_out() {
+fn only_a_held_lock_prevents_opening_the_store() {
     let folder = Path::new("/cache");
     assert!(may_be_used(Ok(()), folder).is_ok() && may_be_used(Err(Errno::NOLCK), folder).is_ok());
     let refused = may_be_used(Err(Errno::WOULDBLOCK), folder).unwrap_err();
@@ -627,7 +627,7 @@ fn only_a_lock_that_somebody_has_keeps_a_node_out() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_read_for_another_reason_is_not_damaged() {
+async fn unrelated_read_error_is_not_treated_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let entry = put(&store, A, &[7; 100_000]).await;

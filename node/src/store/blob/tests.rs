@@ -22,7 +22,7 @@ async fn stored(store: &Store, content: &[u8]) -> (Arc<Entry>, Blob) {
 }
 
 #[tokio::test]
-async fn what_was_stored_comes_back_at_every_length() {
+async fn objects_of_every_length_read_back_unchanged() {
     for len in [0, 1, IN_MEMORY_MAX as usize, IN_MEMORY_MAX as usize + 1, G - 1, G, G + 1, 2 * G, 3 * G + 5] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
@@ -54,7 +54,7 @@ async fn bytes_are_ready_only_after_they_were_checked() {
 }
 
 #[tokio::test]
-async fn damage_is_seen_in_each_group_and_only_there() {
+async fn damage_is_detected_only_in_the_affected_group() {
     for damaged in 0..4u64 {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
@@ -87,7 +87,7 @@ fn forget(store: &Store, entry: &Entry) {
 }
 
 #[tokio::test]
-async fn what_comes_from_the_disk_again_is_checked_again_after_a_day() {
+async fn reread_from_disk_is_verified_again_after_a_day() {
     let dir = folder_on_disk();
     let (store, clock) = store_in(&dir);
     let content = content(3 * G);
@@ -110,7 +110,7 @@ async fn what_comes_from_the_disk_again_is_checked_again_after_a_day() {
 }
 
 #[tokio::test]
-async fn what_has_been_written_is_checked_when_it_first_comes_from_the_disk() {
+async fn new_object_is_verified_on_first_read_from_disk() {
     let dir = folder_on_disk();
     let (store, _) = store_in(&dir);
     let entry = put(&store, URL, &content(3 * G)).await;
@@ -127,7 +127,7 @@ async fn what_has_been_written_is_checked_when_it_first_comes_from_the_disk() {
 }
 
 #[tokio::test]
-async fn a_file_that_changes_while_it_is_open_is_not_handed_out() {
+async fn file_modified_while_open_is_not_served() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let (entry, blob) = stored(&store, &content(3 * G)).await;
@@ -152,7 +152,7 @@ async fn a_small_object_is_checked_when_it_is_opened() {
 }
 
 #[tokio::test]
-async fn a_lost_or_torn_list_is_made_anew_from_right_content_alone() {
+async fn damaged_group_list_is_rebuilt_only_from_intact_content() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let (entry, _) = stored(&store, &content(3 * G)).await;

@@ -28,7 +28,7 @@ proptest! {
     /// The object's name is the plain BLAKE3 hash regardless of the size and order of the pieces, of when and from
     /// where they are hashed, and of whether the length is known.
     #[test]
-    fn the_name_is_the_hash_however_it_comes(
+    fn any_write_order_yields_plain_hash(
         len in prop_oneof![Just(0), Just(1), Just(G - 1), Just(G), Just(G + 1), Just(2 * G), 1..5 * G],
         known: bool,
         order in any::<u64>(),
@@ -64,7 +64,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn the_first_piece_waits_for_no_disk() {
+async fn first_piece_is_readable_without_disk_io() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let (content, partial) = (Bytes::from(content(2 * G)), dir.path().join("partial"));
@@ -103,7 +103,7 @@ async fn the_first_piece_waits_for_no_disk() {
 }
 
 #[test]
-fn what_is_there_is_never_written_again() {
+fn received_bytes_are_never_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let growing = begin(&dir, Some(1000), None);
     assert!(growing.write_at(300, &[1; 100]).unwrap());
@@ -119,7 +119,7 @@ fn what_is_there_is_never_written_again() {
 }
 
 #[test]
-fn what_is_not_there_is_not_handed_out() {
+fn missing_bytes_are_not_served() {
     for known in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let growing = begin(&dir, known.then_some(1000), None);
@@ -135,7 +135,7 @@ fn what_is_not_there_is_not_handed_out() {
 }
 
 #[test]
-fn a_wrong_digest_is_seen_at_every_length() {
+fn wrong_digest_is_detected_at_every_length() {
     for len in [0, 1, G, G + 1, 3 * G] {
         let dir = tempfile::tempdir().unwrap();
         let content = content(len);
@@ -149,7 +149,7 @@ fn a_wrong_digest_is_seen_at_every_length() {
 }
 
 #[test]
-fn parts_are_written_one_after_the_other() {
+fn vectored_write_stores_parts_in_order() {
     use std::io::{Read, Seek};
     let mut file = tempfile::tempfile().unwrap();
     let content = content(70_000);
@@ -164,7 +164,7 @@ fn parts_are_written_one_after_the_other() {
 }
 
 #[tokio::test]
-async fn what_was_not_sealed_is_not_published_and_leaves_nothing() {
+async fn unsealed_download_is_not_published_and_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let growing = store.begin(Plan { digest: Some(sha256(b"")), ..plan(URL, Some(10)) }).unwrap();
@@ -203,7 +203,7 @@ fn a_reader_on_another_thread_sees_only_what_was_written() {
 }
 
 #[test]
-fn a_suspended_download_is_taken_up_where_it_was() {
+fn suspended_download_resumes_with_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let content = content(3 * G);
@@ -235,7 +235,7 @@ fn a_suspended_download_is_taken_up_where_it_was() {
 }
 
 #[test]
-fn the_record_of_more_stays_whoever_writes_it() {
+fn journal_with_more_bytes_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let growing = store.begin(plan(URL, Some(4 * GROUP))).unwrap();
@@ -255,7 +255,7 @@ fn the_record_of_more_stays_whoever_writes_it() {
 }
 
 #[test]
-fn a_record_is_due_when_much_has_come_and_not_each_moment() {
+fn journal_update_is_due_after_enough_bytes_and_time() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let growing = store.begin(plan(URL, Some(3 * JOURNAL_EVERY))).unwrap();
@@ -275,7 +275,7 @@ fn a_record_is_due_when_much_has_come_and_not_each_moment() {
 }
 
 #[test]
-fn a_record_never_describes_a_newer_download() {
+fn old_journal_is_never_applied_to_newer_download() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let older = store.begin(plan(URL, Some(GROUP))).unwrap();
@@ -307,7 +307,7 @@ async fn a_newer_download_of_the_same_key_wins() {
 }
 
 #[test]
-fn what_the_disk_has_changed_is_not_taken_up() {
+fn corrupted_partial_file_is_not_resumed() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let content = content(4 * G);

@@ -13,7 +13,7 @@ fn entry(url: &str, object: u8, size: u64) -> Arc<Entry> {
 }
 
 #[test]
-fn objects_are_counted_once_and_go_with_their_last_key() {
+fn object_is_counted_once_and_removed_with_its_last_key() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("index.redb");
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
@@ -38,7 +38,7 @@ fn objects_are_counted_once_and_go_with_their_last_key() {
 }
 
 #[test]
-fn what_cannot_be_read_may_name_an_object() {
+fn unreadable_index_reports_object_as_referenced() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     assert!(!index.names(&ObjectId([1; 32])));
@@ -47,7 +47,7 @@ fn what_cannot_be_read_may_name_an_object() {
 }
 
 #[test]
-fn the_sums_hold_whoever_commits() {
+fn totals_stay_correct_with_multiple_committers() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     std::thread::scope(|scope| {
@@ -96,7 +96,7 @@ fn announced_changes_are_seen_before_they_are_written() {
 }
 
 #[test]
-fn what_waits_for_the_disk_is_counted_as_it_comes() {
+fn pending_objects_are_counted_immediately() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     let dice: Vec<u8> = (0..40u8).flat_map(|i| *blake3::hash(&[i]).as_bytes()).collect();
@@ -126,7 +126,7 @@ fn what_waits_for_the_disk_is_counted_as_it_comes() {
 }
 
 #[test]
-fn a_changed_bit_and_a_lost_entry_are_damage() {
+fn flipped_bit_and_lost_entry_are_detected_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("index.redb");
     let write = |path: &Path, key: &KeyHash, value: Option<&[u8]>| {
