@@ -111,7 +111,7 @@ pub(super) fn read_index(index: &[u8]) -> (String, usize) {
 }
 
 #[test]
-fn four_clients_cost_one_package() {
+fn four_clients_cause_one_package_download() {
     let origin = Origin::start();
     let package = publish(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
@@ -125,7 +125,7 @@ fn four_clients_cost_one_package() {
 }
 
 #[test]
-fn an_update_is_seen_at_once_and_costs_nothing_when_there_is_none() {
+fn update_is_seen_at_once_and_unchanged_index_is_not_downloaded() {
     let origin = Origin::start();
     let (first, second) = ("Mon, 02 Jan 2023 03:04:05 GMT", "Tue, 03 Jan 2023 03:04:05 GMT");
     publish(&origin, "1.0-r0", 1, first);
@@ -164,7 +164,7 @@ fn a_client_that_fetched_an_older_index_late_gets_the_newer_one() {
 }
 
 #[test]
-fn what_is_not_there_is_an_error_with_an_end() {
+fn missing_file_gets_a_complete_error_response() {
     let origin = Origin::start();
     publish(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
@@ -177,7 +177,7 @@ fn what_is_not_there_is_an_error_with_an_end() {
 
 /// apk knows one place for each repository. A server may refuse the node and serve the client.
 #[test]
-fn what_the_node_does_not_get_is_for_apk_to_fetch_itself() {
+fn apk_falls_back_to_upstream_when_the_node_is_refused() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     for status in [403, 451, 500] {

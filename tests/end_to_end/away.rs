@@ -9,7 +9,7 @@ use crate::lan_site::{origin, site};
 use crate::setup::{APT, APT_SETTINGS, DNF};
 
 #[test]
-fn with_one_node_off_a_client_asks_the_other() {
+fn client_uses_the_second_node_when_the_first_is_down() {
     let lan = Lan::new(3);
     let (origin, mut nodes) = (origin(&lan), site(&lan, 2));
     let trees = [TempDir::new().unwrap(), TempDir::new().unwrap()];

@@ -25,7 +25,7 @@ fn asked(node: &Node, what: &str) -> usize {
 }
 
 #[test]
-fn what_has_been_at_the_site_before_is_refused() {
+fn request_that_already_passed_through_the_site_is_refused() {
     let origin = Origin::start();
     let nodes = site(2, &origin);
     origin.put(DEB, Page::new(content(1, 1000)));
@@ -62,7 +62,7 @@ fn refused(node: &Node) -> String {
 }
 
 #[test]
-fn a_node_is_no_proxy_and_no_mirror_of_its_own() {
+fn node_refuses_to_be_its_own_proxy_or_mirror() {
     let address = free_port();
     let said = refused(&Node::new(address, &[], &format!("proxy = \"http://{address}\"\n")));
     assert!(said.contains(&format!("`[upstream] proxy` = {address} is this node itself")), "{said}");
@@ -90,7 +90,7 @@ fn a_node_is_no_proxy_and_no_mirror_of_its_own() {
 }
 
 #[test]
-fn two_nodes_that_are_each_others_proxies() {
+fn loop_between_two_nodes_is_detected() {
     // Of one site, then of two.
     for is_one in [true, false] {
         let addresses = addresses(2);
@@ -128,7 +128,7 @@ fn two_nodes_that_are_each_others_proxies() {
 }
 
 #[test]
-fn a_node_and_a_squid_that_are_each_others_parents() {
+fn loop_between_a_node_and_squid_is_detected() {
     for is_told in [true, false] {
         let origin = Origin::start();
         let mut squid = Squid::new();
@@ -163,7 +163,7 @@ fn a_node_and_a_squid_that_are_each_others_parents() {
 }
 
 #[test]
-fn a_squid_that_rewrites_to_a_node_whose_parent_it_is() {
+fn loop_through_a_squid_rewrite_is_detected() {
     let origin = Origin::start();
     let mut squid = Squid::new();
     let proxy = format!("proxy = \"http://{}\"\n", squid.address());
@@ -188,7 +188,7 @@ fn a_squid_that_rewrites_to_a_node_whose_parent_it_is() {
 
 /// A Squid that hides whom requests have passed through, and is told nothing: the other field shows the circle.
 #[test]
-fn a_squid_that_hides_via_between_nodes() {
+fn loop_is_detected_when_squid_hides_via() {
     let origin = Origin::start();
     let mut squid = Squid::new();
     let proxy = format!("proxy = \"http://{}\"\n", squid.address());

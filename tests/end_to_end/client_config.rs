@@ -113,31 +113,31 @@ fn with_a_repository(family: &str, make: fn(&Path) -> PathBuf, suffix: &str, fil
 }
 
 #[test]
-fn dnf() {
+fn configured_dnf_uses_the_node() {
     let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\nbaseurl=BASE\ngpgcheck=0")];
     with_a_repository("dnf", rpm_repository, ".rpm", &files, crate::setup::DNF);
 }
 
 #[test]
-fn zypper() {
+fn configured_zypper_uses_the_node() {
     let repo = "[lab]\nname=lab\nenabled=1\nautorefresh=0\nbaseurl=BASE\ngpgcheck=0\n";
     with_a_repository("zypper", rpm_repository, ".rpm", &[("/etc/zypp/repos.d/lab.repo", repo)], ZYPPER);
 }
 
 #[test]
-fn pacman() {
+fn configured_pacman_uses_the_node() {
     let settings = "[options]\nArchitecture = auto\nSigLevel = Never\n\n[lab]\nServer = BASE\n";
     with_a_repository("pacman", pacman_repository, ".pkg.tar.gz", &[("/etc/pacman.conf", settings)], PACMAN);
 }
 
 #[test]
-fn apt() {
+fn configured_apt_uses_the_node() {
     let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes arch=amd64] BASE stable main\n")];
     with_a_repository("apt", deb_repository, ".deb", &files, APT);
 }
 
 #[test]
-fn the_page_says_what_to_type() {
+fn web_ui_shows_the_setup_command() {
     let node = Node::start(&[], "");
     let page = String::from_utf8(node.ask("GET", "/-/clients", &node.address(), &[]).body).unwrap();
     let line = format!("curl -fsS --connect-timeout 5 http://{}/-/setup | sudo sh", node.address());

@@ -132,7 +132,7 @@ fn apt(proxy: &str, folder: &Path) -> Command {
 }
 
 #[test]
-fn apt_by_each_way() {
+fn apt_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
     let package = deb_repository(tree.path());
     let origin = Origin::start();
@@ -144,7 +144,7 @@ fn apt_by_each_way() {
 }
 
 #[test]
-fn apt_with_an_https_upstream() {
+fn apt_downloads_from_an_https_upstream() {
     let tree = TempDir::new().unwrap();
     let package = deb_repository(tree.path());
     let authority = Authority::default();
@@ -211,7 +211,7 @@ pub(super) fn dnf_has(folder: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn dnf() {
+fn dnf_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
     let package = rpm_repository(tree.path());
     let origin = Origin::start();
@@ -228,7 +228,7 @@ fn dnf() {
 }
 
 #[test]
-fn zypper() {
+fn zypper_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
     let package = rpm_repository(tree.path());
     let origin = Origin::start();
@@ -291,7 +291,7 @@ pub(super) fn pacman_repository(root: &Path) -> PathBuf {
 }
 
 #[test]
-fn pacman() {
+fn pacman_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
     let package = pacman_repository(tree.path());
     let origin = Origin::start();

@@ -32,7 +32,7 @@ pub(crate) fn is_well(node: &Node) -> bool {
 }
 
 #[test]
-fn damaged_pages_of_the_index_cost_nothing_that_is_stored() {
+fn damaged_index_pages_lose_no_cached_object() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
     let name = |i: u64| format!("/p{i}_1.deb");
@@ -66,7 +66,7 @@ fn packages_known(node: &Node) -> serde_json::Value {
 }
 
 #[test]
-fn a_list_that_goes_bad_while_it_is_used_is_read_again() {
+fn package_index_damaged_while_in_use_is_read_again() {
     let (origin, body) = (Origin::start(), content(1, 10_000));
     publish(&origin, 1, &[("a", &body), ("b", &body)]);
     let node = Node::start(&[origin.address()], "");
@@ -85,7 +85,7 @@ fn a_list_that_goes_bad_while_it_is_used_is_read_again() {
 
 /// On a disk that is an image: sectors behind its end cannot be read, whatever the file system says.
 #[test]
-fn sectors_that_cannot_be_read_end_nothing() {
+fn unreadable_sectors_do_not_stop_the_node() {
     if !rustix::process::getuid().is_root() || !Path::new("/dev/loop-control").exists() {
         return eprintln!("not tried: it takes root and a loop device");
     }

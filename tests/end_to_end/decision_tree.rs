@@ -15,7 +15,7 @@ fn pair() -> (Origin, Node) {
 }
 
 #[test]
-fn what_is_not_ours_passes_untouched_and_is_not_stored() {
+fn other_content_passes_through_unchanged_and_uncached() {
     let (origin, node) = pair();
     origin.put("/form", Page::new(b"x".to_vec()));
     let mut page = Page::new(b"page".to_vec());
@@ -43,7 +43,7 @@ fn what_is_not_ours_passes_untouched_and_is_not_stored() {
 }
 
 #[test]
-fn unreachable_but_cached_is_served_with_its_age() {
+fn unreachable_upstream_serves_the_cached_copy_with_its_age() {
     let (origin, node) = pair();
     let body = content(1, 100_000);
     origin.put(DEB, Page::new(body.clone()));
@@ -61,7 +61,7 @@ fn unreachable_but_cached_is_served_with_its_age() {
 }
 
 #[test]
-fn who_has_an_older_copy_gets_it_while_a_slow_upstream_is_waited_for() {
+fn slow_upstream_serves_the_older_cached_copy() {
     let (origin, node) = pair();
     let (old, new) = (content(1, 20_000), content(2, 20_000));
     for path in ["/slow/dists/stable/InRelease", "/slow/extra.db"] {
@@ -84,7 +84,7 @@ fn who_has_an_older_copy_gets_it_while_a_slow_upstream_is_waited_for() {
 }
 
 #[test]
-fn unreachable_and_not_cached_is_said_plainly() {
+fn miss_with_unreachable_upstream_gets_a_clear_error() {
     let nobody = free_port().to_string();
     let node = Node::start(&[&nobody], "");
     let answer = node.get(&format!("http://{nobody}{DEB}"));
@@ -117,7 +117,7 @@ fn a_newer_version_replaces_the_old_one_only_when_it_is_whole() {
 }
 
 #[test]
-fn the_same_or_a_newer_version_here_costs_no_content() {
+fn same_or_newer_cached_version_is_not_downloaded_again() {
     let (origin, node) = pair();
     let body = content(1, 200_000);
     origin.put(DEB, Page::new(body.clone()));
@@ -139,7 +139,7 @@ fn the_same_or_a_newer_version_here_costs_no_content() {
 }
 
 #[test]
-fn the_age_that_an_answer_came_with_goes_on() {
+fn upstream_age_header_is_carried_forward() {
     let (origin, node) = pair();
     origin.put(DEB, Page::new(content(1, 1000)).saying("Age: 500").saying("Cache-Control: max-age=3000"));
     // The last ones go the short way.
@@ -151,7 +151,7 @@ fn the_age_that_an_answer_came_with_goes_on() {
 }
 
 #[test]
-fn an_upstream_without_validators_is_asked_for_the_length() {
+fn upstream_without_validators_is_revalidated_by_length() {
     let (origin, node) = pair();
     let body = content(1, 200_000);
     origin.put(DEB, Page::new(body.clone()).without_validators());
@@ -165,7 +165,7 @@ fn an_upstream_without_validators_is_asked_for_the_length() {
 }
 
 #[test]
-fn what_is_gone_upstream_goes_here() {
+fn file_removed_upstream_is_removed_from_the_cache() {
     let (origin, node) = pair();
     origin.put(DEB, Page::new(content(1, 1000)));
     assert_eq!(node.get(&origin.url(DEB)).status, 200);
@@ -177,7 +177,7 @@ fn what_is_gone_upstream_goes_here() {
 }
 
 #[test]
-fn clients_that_ask_in_the_same_moment_share_one_question() {
+fn concurrent_clients_share_one_upstream_request() {
     let (origin, node) = pair();
     let body = content(1, 3_000_000);
     origin.put(DEB, Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
@@ -202,7 +202,7 @@ fn clients_that_ask_in_the_same_moment_share_one_question() {
 }
 
 #[test]
-fn head_conditions_and_ranges_follow_the_same_tree() {
+fn head_conditional_and_range_requests_follow_the_same_rules() {
     let (origin, node) = pair();
     let body = content(1, 500_000);
     origin.put(DEB, Page::new(body.clone()));
@@ -231,7 +231,7 @@ fn head_conditions_and_ranges_follow_the_same_tree() {
 }
 
 #[test]
-fn only_if_cached_and_credentials() {
+fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
     let (origin, node) = pair();
     origin.put(DEB, Page::new(content(1, 1000)));
     let url = origin.url(DEB);
@@ -245,7 +245,7 @@ fn only_if_cached_and_credentials() {
 
 /// A captive portal answers in upstream's place.
 #[test]
-fn a_web_page_takes_the_place_of_nothing_that_is_cached() {
+fn captive_portal_page_does_not_replace_a_cached_file() {
     let (origin, node) = pair();
     let body = content(1, 100_000);
     for path in [DEB, RELEASE] {
@@ -273,7 +273,7 @@ fn a_web_page_takes_the_place_of_nothing_that_is_cached() {
 }
 
 #[test]
-fn a_304_confirms_only_the_version_that_it_names() {
+fn a_304_revalidates_only_the_version_that_it_names() {
     let (origin, node) = pair();
     let (old, new) = (content(1, 100_000), content(2, 120_000));
     let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
@@ -295,7 +295,7 @@ fn a_304_confirms_only_the_version_that_it_names() {
 }
 
 #[test]
-fn what_somebody_on_the_way_has_changed_is_passed_on_whole() {
+fn response_changed_by_an_intermediary_is_passed_through_whole() {
     let (origin, node) = pair();
     let body = content(1, 200_000);
     origin.put(DEB, Page::new(body.clone()).with_status(203));
@@ -305,7 +305,7 @@ fn what_somebody_on_the_way_has_changed_is_passed_on_whole() {
 }
 
 #[test]
-fn a_date_alone_proves_nothing() {
+fn changed_metadata_with_the_same_date_is_detected() {
     let (origin, node) = pair();
     // Reproducible builds have the same date each time, and often the same length.
     for path in [RELEASE, "/dists/stable/main/binary-amd64/Packages", "/core/os/x86_64/core.db"] {
@@ -320,7 +320,7 @@ fn a_date_alone_proves_nothing() {
 }
 
 #[test]
-fn a_busy_upstream_says_when_to_ask_again() {
+fn busy_upstream_retry_after_reaches_the_client() {
     let (origin, node) = pair();
     for (status, path) in [(429, DEB), (503, RELEASE)] {
         origin.put(path, Page::new(b"busy".to_vec()).with_status(status).saying("Retry-After: 7"));
@@ -331,7 +331,7 @@ fn a_busy_upstream_says_when_to_ask_again() {
 
 /// As servers behind one name do that make their tags of inode numbers.
 #[test]
-fn each_of_several_servers_sends_a_file_once_whatever_its_tags() {
+fn servers_with_different_etags_each_send_a_file_once() {
     let (origin, node) = pair();
     let body = content(1, 100_000);
     let put = |path: &str, tag: &str, page: Page| origin.put(path, Page { etag: Some(format!("\"{tag}\"")), ..page });

@@ -76,7 +76,7 @@ fn shell(host: &Host, line: &str) {
 }
 
 #[test]
-fn nodes_of_a_site_hear_of_each_other_and_not_of_another_site() {
+fn nodes_discover_their_own_site_only() {
     let lan = Lan::new(4);
     let mut other = Search::start(lan.host(3), 4, 9);
     let mut first = Search::start(lan.host(0), 1, 7);
@@ -106,7 +106,7 @@ fn nodes_of_a_site_hear_of_each_other_and_not_of_another_site() {
 }
 
 #[test]
-fn a_new_address_is_heard_of() {
+fn new_address_is_discovered() {
     let lan = Lan::new(2);
     let mut first = Search::start(lan.host(0), 1, 7);
     let second = Search::start(lan.host(1), 2, 7);
@@ -163,7 +163,7 @@ fn announce_half(lan: &Lan) {
 }
 
 #[test]
-fn an_address_that_got_lost_is_asked_for() {
+fn lost_address_is_queried_again() {
     let lan = Lan::new(1);
     announce_half(&lan);
     let mut first = Search::start(lan.host(0), 1, 7);
@@ -176,7 +176,7 @@ fn examined(node: &Node) -> String {
 }
 
 #[test]
-fn a_program_that_keeps_the_port_of_multicast_dns_for_itself_is_noticed() {
+fn exclusive_use_of_the_mdns_port_is_detected() {
     let lan = Lan::new(1);
     let holder = lan.host(0).within(|| UdpSocket::bind("0.0.0.0:5353").unwrap());
     let mut node = Node::on(lan.host(0), "lab1", "");
@@ -190,7 +190,7 @@ fn a_program_that_keeps_the_port_of_multicast_dns_for_itself_is_noticed() {
 }
 
 #[test]
-fn doctor_hears_a_node_by_udp_and_is_not_taken_for_one() {
+fn doctor_discovers_a_node_without_being_taken_for_one() {
     let lan = Lan::new(2);
     let mut node = Node::on(lan.host(0), "lab1", "[site]\nmdns = false\n");
     node.run();
@@ -205,7 +205,7 @@ fn said(node: &Node, verb: &str) -> String {
 }
 
 #[test]
-fn a_node_that_is_alone_says_which_site_is_beside_it() {
+fn lone_node_reports_a_neighbouring_site() {
     let lan = Lan::new(3);
     let mut site = lan_site::site(&lan, 2);
     let mut newcomer = Node::on(lan.host(2), "srv9", "");
@@ -262,7 +262,7 @@ fn apt_finds_a_node_that_announces_itself() {
 }
 
 #[test]
-fn neither_ipv4_nor_a_router_is_needed() {
+fn discovery_works_without_ipv4_or_a_router() {
     let lan = Lan::ipv6_only(2);
     for i in [0, 1] {
         shell(
@@ -277,7 +277,7 @@ fn neither_ipv4_nor_a_router_is_needed() {
 }
 
 #[test]
-fn containers_and_tunnels_are_left_alone() {
+fn discovery_ignores_container_and_tunnel_interfaces() {
     let lan = Lan::new(2);
     // Two more links, of which one is named as those of containers are.
     for i in [0, 1] {
@@ -299,7 +299,7 @@ fn containers_and_tunnels_are_left_alone() {
 }
 
 #[test]
-fn a_link_may_come_up_later() {
+fn link_that_comes_up_later_is_used() {
     let lan = Lan::new(2);
     let mut first = Search::start(lan.host(0), 1, 7);
     shell(lan.host(1), "ip link set eth0 down");
@@ -311,7 +311,7 @@ fn a_link_may_come_up_later() {
 }
 
 #[test]
-fn what_was_good_is_remembered() {
+fn working_addresses_are_remembered() {
     let lan = Lan::new(1);
     let good: SocketAddr = "10.77.0.9:3142".parse().unwrap();
     let first = Search::start_in(tempfile::tempdir().unwrap(), lan.host(0), 1, 7, false);

@@ -42,7 +42,7 @@ fn said(node: &Node, words: &str) -> usize {
 }
 
 #[test]
-fn what_does_not_fit_comes_through_whole() {
+fn file_that_does_not_fit_passes_through_whole() {
     let (origin, node) = small_disk("size=32m");
     let (small, big) = (content(1, 1_000_000), content(2, 40_000_000));
     fetch(&origin, &node, "/small_1.deb", &small);
@@ -68,7 +68,7 @@ fn what_does_not_fit_comes_through_whole() {
 }
 
 #[test]
-fn the_limit_and_the_reserve_are_kept() {
+fn cache_respects_its_size_limit_and_the_reserve() {
     for (name, size, most) in [("the file system", "1GiB", 32u64 << 20), ("cache_size", "8MiB", 8 << 20)] {
         let origin = Origin::start();
         let node = Node::new(free_port(), &[origin.address()], "").with_variable("IMIRROR_CACHE_SIZE", size);
@@ -94,7 +94,7 @@ fn the_limit_and_the_reserve_are_kept() {
 
 /// The unit hides `/proc/meminfo` from the service.
 #[test]
-fn a_cache_in_memory_leaves_half_of_it_where_proc_tells_nothing() {
+fn in_memory_cache_leaves_half_free_without_proc_meminfo() {
     let node = Node::new(free_port(), &[], "").with_variable("IMIRROR_CACHE_SIZE", "900TiB");
     let namespace = Namespace::new();
     namespace.mount_memory(&node.dir().join("cache"), "size=900t");
@@ -107,7 +107,7 @@ fn a_cache_in_memory_leaves_half_of_it_where_proc_tells_nothing() {
 }
 
 #[test]
-fn a_full_disk_is_said_once_and_recovered_from() {
+fn full_disk_is_reported_once_and_the_node_recovers() {
     let (origin, mut node) = small_disk("size=32m");
     let cache = node.dir().join("cache");
     let bodies: Vec<Vec<u8>> = (0..6).map(|i| content(i, 300_000)).collect();
@@ -172,7 +172,7 @@ fn ranges_in_any_order_are_right_when_the_disk_becomes_full() {
 }
 
 #[test]
-fn on_a_full_disk_a_cache_makes_room_of_its_own() {
+fn full_disk_makes_the_cache_evict_objects() {
     let (origin, mut node) = small_disk("size=32m");
     let cache = node.dir().join("cache");
     let bodies: Vec<Vec<u8>> = (0..16).map(|i| content(i, 1_000_000)).collect();
@@ -191,7 +191,7 @@ fn on_a_full_disk_a_cache_makes_room_of_its_own() {
 }
 
 #[test]
-fn a_disk_that_becomes_read_only_is_passed_by() {
+fn read_only_disk_is_bypassed() {
     let (origin, node) = small_disk("size=32m");
     let cache = node.dir().join("cache");
     let bodies: Vec<Vec<u8>> = (0..3).map(|i| content(i, 300_000)).collect();
@@ -252,7 +252,7 @@ fn an_index_that_could_not_be_written_recovers() {
 }
 
 #[test]
-fn a_folder_that_is_emptied_is_used_again() {
+fn emptied_cache_directory_is_used_again() {
     let (origin, mut node) = small_disk("size=32m");
     let bodies: Vec<Vec<u8>> = (0..3).map(|i| content(i, 300_000)).collect();
     fetch(&origin, &node, "/a_1.deb", &bodies[0]);
@@ -274,7 +274,7 @@ fn a_folder_that_is_emptied_is_used_again() {
 }
 
 #[test]
-fn a_disk_that_is_unmounted_is_waited_for() {
+fn node_waits_for_an_unmounted_disk() {
     let (origin, node) = small_disk("size=32m");
     let cache = node.dir().join("cache");
     let bodies: Vec<Vec<u8>> = (0..2).map(|i| content(i, 300_000)).collect();
@@ -297,7 +297,7 @@ fn a_disk_that_is_unmounted_is_waited_for() {
 }
 
 #[test]
-fn where_no_more_files_can_be_made_some_go() {
+fn inode_exhaustion_evicts_objects() {
     // Some 130 are left for what is stored, and each takes two.
     let (origin, node) = small_disk("size=64m,nr_inodes=400");
     let name = |i: u64| format!("/p{i}_1.deb");
@@ -312,7 +312,7 @@ fn where_no_more_files_can_be_made_some_go() {
 
 /// As a pool of disks by FUSE, or a folder on a NAS.
 #[test]
-fn a_disk_that_maps_no_files_is_read() {
+fn cache_is_readable_on_a_file_system_without_mmap() {
     let origin = Origin::start();
     let node = Node::new(free_port(), &[origin.address()], "").with_variable("IMIRROR_MEMORY_SIZE", "1MiB");
     let (disk, cache) = (node.dir().join("disk"), node.dir().join("cache"));
@@ -348,7 +348,7 @@ fn a_disk_that_maps_no_files_is_read() {
 }
 
 #[test]
-fn a_large_file_does_not_wait_until_all_the_small_ones_have_gone() {
+fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
     let (origin, node) = small_disk("size=32m");
     // More than are evicted before a download begins, and all of them have to go.
     for i in 0..600 {
@@ -376,7 +376,7 @@ pub(crate) fn holder_and_full_node(origins: &[&str], configure: impl Fn(Node) ->
 }
 
 #[test]
-fn a_node_with_a_full_disk_passes_on_what_another_one_has() {
+fn node_with_a_full_disk_passes_through_a_file_from_a_peer() {
     let origin = Origin::start();
     let [holder, full] = holder_and_full_node(&[origin.address()], |node| node);
     let body = content(1, 5_000_000);

@@ -23,7 +23,7 @@ fn open(node: &Node, url: &str, fields: &str) -> Connection {
 }
 
 #[test]
-fn neither_a_slow_nor_a_vanishing_client_matters_to_others() {
+fn slow_or_disconnected_client_does_not_affect_others() {
     let (origin, node) = pair();
     let body = content(1, 20_000_000);
     origin.put(RPM, Page::new(body.clone()));
@@ -41,7 +41,7 @@ fn neither_a_slow_nor_a_vanishing_client_matters_to_others() {
 }
 
 #[test]
-fn a_late_joiner_gets_what_has_arrived_at_once() {
+fn late_client_gets_the_downloaded_part_at_once() {
     let (origin, node) = pair();
     let body = content(1, 4_000_000);
     origin.put(RPM, Page::new(body.clone()).with(Trouble::StallAt(2_000_000)));
@@ -59,7 +59,7 @@ fn a_late_joiner_gets_what_has_arrived_at_once() {
 }
 
 #[test]
-fn what_is_purged_while_it_comes_is_not_stored() {
+fn file_purged_during_its_download_is_not_stored() {
     let (origin, node) = pair();
     let body = content(1, 4_000_000);
     let (url, folder) = (origin.url(RPM), origin.url("/Packages"));
@@ -77,7 +77,7 @@ fn what_is_purged_while_it_comes_is_not_stored() {
 }
 
 #[test]
-fn a_cut_is_mended_by_a_range_of_the_same_version() {
+fn interrupted_download_resumes_with_a_range_of_the_same_version() {
     let (origin, node) = pair();
     let body = content(1, 5_000_000);
     origin.put(RPM, Page::new(body.clone()).with(Trouble::CutAt(3_000_000, 1)));
@@ -99,7 +99,7 @@ fn a_source_that_ignores_ranges_is_compared_byte_by_byte() {
 }
 
 #[test]
-fn the_end_of_a_connection_is_not_the_end_of_a_file() {
+fn closed_connection_is_not_taken_for_the_end_of_the_file() {
     let (origin, node) = pair();
     let whole = Page::new(content(1, 500_000));
     let half = Page { body: Arc::new(whole.body[..200_000].to_vec()), ..whole.clone() };
@@ -127,7 +127,7 @@ fn the_end_of_a_connection_is_not_the_end_of_a_file() {
 }
 
 #[test]
-fn no_client_hears_of_a_part_for_which_it_has_not_asked() {
+fn client_never_gets_a_range_that_it_did_not_request() {
     // With `rfc9111` also what is not ours is resumed.
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "[freshness]\nother = \"rfc9111\"\n");
@@ -205,7 +205,7 @@ fn another_mirror_of_the_repository_takes_over() {
 }
 
 #[test]
-fn wrong_bytes_under_a_known_digest_never_become_a_whole_answer() {
+fn digest_mismatch_never_yields_a_complete_response() {
     let (origin, node) = pair();
     let right = content(1, 300_000);
     let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256(&right));
@@ -239,7 +239,7 @@ fn a_range_far_ahead_does_not_wait() {
 }
 
 #[test]
-fn a_stop_with_downloads_in_the_air_is_clean() {
+fn shutdown_during_downloads_is_clean() {
     let (origin, mut node) = pair();
     let mut clients = Vec::new();
     for i in 0..20 {
@@ -277,7 +277,7 @@ fn a_partial_download_survives_a_kill_and_is_resumed() {
 }
 
 #[test]
-fn what_a_disk_has_changed_of_half_a_download_reaches_nobody() {
+fn partial_download_damaged_on_disk_is_never_served() {
     let (origin, mut node) = pair();
     let body = content(1, 3_000_000);
     origin.put(RPM, Page::new(body.clone()).with(Trouble::StallAt(2_000_000)));

@@ -51,7 +51,7 @@ const MISS_NOFETCH: u8 = 21;
 const DENIED: u8 = 22;
 
 #[test]
-fn icp_is_answered_for_the_whole_site() {
+fn icp_response_covers_the_whole_site() {
     let origin = Origin::start();
     let (mut site, icp_addresses) = site_with_icp(2, &origin);
     let body = put(&origin, 1);
@@ -82,7 +82,7 @@ fn icp_is_answered_for_the_whole_site() {
 }
 
 #[test]
-fn icp_answers_leave_from_the_address_that_was_asked() {
+fn icp_response_is_sent_from_the_queried_address() {
     let origin = Origin::start();
     let port = icp_port(&["127.0.0.1:0".parse().unwrap()]);
     let _node = Node::start(&[origin.address()], &format!("[icp]\nlisten = \"0.0.0.0:{port}\"\n"));
@@ -92,7 +92,7 @@ fn icp_answers_leave_from_the_address_that_was_asked() {
 }
 
 #[test]
-fn what_is_no_question_of_icp_is_counted_and_not_answered() {
+fn invalid_icp_query_is_counted_and_ignored() {
     let origin = Origin::start();
     let (site, icp_addresses) = site_with_icp(1, &origin);
     let question = icp::question(&icp::Query { number: 1, url: &origin.url("/a.deb") });
@@ -135,7 +135,7 @@ fn what_is_no_question_of_icp_is_counted_and_not_answered() {
 }
 
 #[test]
-fn squid_asks_the_nodes_by_icp() {
+fn squid_queries_the_nodes_over_icp() {
     let origin = Origin::start();
     let (mut site, icp_addresses) = site_with_icp(2, &origin);
     let body = put(&origin, 1);

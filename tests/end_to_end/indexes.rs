@@ -95,7 +95,7 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
 }
 
 #[test]
-fn another_index_has_its_digests_on_the_page() {
+fn other_index_provides_digests_on_its_page() {
     let (origin, node, _folder) = world();
     let (bytes, _) = wheel("lab");
     let name = "lab-1.0-py3-none-any.whl";

@@ -44,7 +44,7 @@ fn refused(machine: &Machine, line: &str, words: &str) {
 }
 
 #[test]
-fn a_machine_with_nothing_becomes_a_node_by_one_line() {
+fn one_command_turns_an_empty_machine_into_a_node() {
     let trial = Trial::new(debian());
     let (machine, line) = (&trial.machine, line(&trial));
     let before = files(machine);
@@ -80,7 +80,7 @@ fn a_machine_with_nothing_becomes_a_node_by_one_line() {
 }
 
 #[test]
-fn a_line_that_does_not_fit_the_machine_says_so() {
+fn install_command_reports_an_incompatible_machine() {
     let trial = Trial::new(debian());
     let (machine, line) = (&trial.machine, line(&trial));
     std::fs::write(machine.shared().join("line"), &line).unwrap();
@@ -112,7 +112,7 @@ fn a_line_that_does_not_fit_the_machine_says_so() {
 
 /// Those who have tried the program before they install it keep what it has stored, and its site.
 #[test]
-fn the_service_goes_on_with_the_node_that_was_tried() {
+fn service_keeps_the_cache_and_site_of_a_trial_run() {
     let trial = Trial::new(debian());
     let machine = &trial.machine;
     std::fs::copy(program(), machine.shared().join("imirror")).unwrap();
@@ -225,7 +225,7 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
 
 /// The first node may have the newest distribution, and the second an older one.
 #[test]
-fn the_program_asks_for_no_newer_c_library_than_others_have() {
+fn binary_runs_with_an_older_c_library() {
     let said = run(Command::new("readelf").args(["--version-info", "--wide"]).arg(program()));
     let versions = said.split("Name: GLIBC_2.").skip(1).filter_map(|rest| rest.split([' ', '.']).next()?.parse().ok());
     let newest: u32 = versions.max().expect("it is linked with the C library");
@@ -234,7 +234,7 @@ fn the_program_asks_for_no_newer_c_library_than_others_have() {
 
 /// As it is when the line has fetched the program.
 #[test]
-fn a_machine_that_cannot_be_a_node_is_left_as_it_is() {
+fn unsuitable_machine_is_left_unchanged() {
     let lan = Lan::new(1);
     let machine = &Machine::start(lan.host(0), "second");
     std::fs::copy(program(), machine.shared().join("imirror")).unwrap();

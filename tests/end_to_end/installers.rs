@@ -58,7 +58,7 @@ fn thirty_machines_cost_the_uplink_one_download_of_each_file() {
 }
 
 #[test]
-fn a_tree_is_the_same_by_any_mirror_and_wrong_bytes_are_found_out() {
+fn tree_is_shared_across_mirrors_and_wrong_bytes_are_detected() {
     let (one, two) = (Origin::start(), Origin::start());
     publish(&one, 1);
     publish(&two, 1);
@@ -76,7 +76,7 @@ fn a_tree_is_the_same_by_any_mirror_and_wrong_bytes_are_found_out() {
 }
 
 #[test]
-fn a_new_tree_under_the_same_names_is_handed_out_at_once() {
+fn republished_tree_is_served_at_once() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "[freshness]\npackage = \"immutable\"\n");
     for seed in 1..=3 {
@@ -95,7 +95,7 @@ fn a_new_tree_under_the_same_names_is_handed_out_at_once() {
 }
 
 #[test]
-fn a_list_that_cannot_be_read_or_is_wrong_keeps_nothing_from_anybody() {
+fn unreadable_or_wrong_checksum_list_blocks_no_download() {
     let (body, iso) = (content(1, 200_000), "/24.04/ubuntu-24.04-live-server-amd64.iso");
     let wrong = sha256(b"another");
     for list in [
@@ -126,7 +126,7 @@ fn a_list_that_cannot_be_read_or_is_wrong_keeps_nothing_from_anybody() {
 }
 
 #[test]
-fn parts_are_had_before_the_whole_is_here() {
+fn ranges_are_served_before_the_download_completes() {
     let origin = Origin::start();
     publish(&origin, 1);
     let (node, image) = (Node::start(&[origin.address()], ""), content(1, 3_000_000));
@@ -168,7 +168,7 @@ fn an_image_that_is_larger_than_the_cache_passes_through() {
 }
 
 #[test]
-fn what_is_no_installers_is_passed_on_as_it_comes() {
+fn non_installer_content_passes_through() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     for path in ["/photos/x.img", "/images/holiday.img", "/private/backup.iso", "/vm/disk.qcow2"] {

@@ -38,7 +38,7 @@ fn reaches(from: &Host, to: SocketAddr) -> bool {
 }
 
 #[test]
-fn cables_are_cut_and_mended() {
+fn cut_link_blocks_traffic_until_it_is_restored() {
     let lan = Lan::new(3);
     let server = echo(lan.host(0));
     let mut stream = lan.host(1).connect(server).unwrap();
@@ -61,7 +61,7 @@ fn cables_are_cut_and_mended() {
 }
 
 #[test]
-fn cables_are_slowed_down() {
+fn rate_limit_applies_to_both_ends_of_a_link() {
     let lan = Lan::new(2);
     let server = echo(lan.host(0));
     let mut stream = lan.host(1).connect(server).unwrap();
@@ -76,7 +76,7 @@ fn cables_are_slowed_down() {
 }
 
 #[test]
-fn without_ipv4_there_is_none() {
+fn ipv6_only_lan_has_no_ipv4_addresses() {
     let lan = Lan::ipv6_only(2);
     assert_eq!(lan.host(1).address().to_string(), "fd77::2");
     let server = echo(lan.host(0));
@@ -86,7 +86,7 @@ fn without_ipv4_there_is_none() {
 }
 
 #[test]
-fn what_runs_there_ends_with_it() {
+fn processes_on_the_lan_end_with_it() {
     let lan = Lan::new(1);
     let mut left = lan.run_in(0, "sleep").arg("1000").spawn().unwrap();
     // It is on the host as soon as it is no more the program that takes it there.
@@ -121,7 +121,7 @@ fn a_node_on_a_host_serves_the_others() {
 }
 
 #[test]
-fn a_node_behind_a_vpn_names_its_address_on_the_lan() {
+fn node_behind_a_vpn_reports_its_lan_address() {
     let lan = Lan::new(1);
     let vpn = "ip -n h1 link add wg0 type veth peer name wg1; ip -n h1 addr add 10.8.0.6/32 dev wg0
         ip -n h1 link set wg0 up; ip -n h1 link set wg1 up
@@ -134,7 +134,7 @@ fn a_node_behind_a_vpn_names_its_address_on_the_lan() {
 }
 
 #[test]
-fn a_node_with_privacy_addresses_names_the_one_that_lasts() {
+fn node_with_privacy_addresses_reports_its_stable_address() {
     let lan = Lan::ipv6_only(1);
     let privacy = "ip netns exec h1 sh -c 'echo 2 > /proc/sys/net/ipv6/conf/eth0/use_tempaddr'
         ip -n h1 addr del fd77::1/64 dev eth0; ip -n h1 addr add fd77::1/64 dev eth0 nodad mngtmpaddr
@@ -149,7 +149,7 @@ fn a_node_with_privacy_addresses_names_the_one_that_lasts() {
 }
 
 #[test]
-fn a_node_that_is_there_before_its_network_tells_its_address_later() {
+fn node_started_before_the_network_reports_its_address_later() {
     let lan = Lan::new(1);
     // It reaches itself, as this test does.
     lan.shell("ip -n h1 addr flush dev eth0; ip -n h1 addr add 10.77.0.1/32 dev lo", &[]);
@@ -162,7 +162,7 @@ fn a_node_that_is_there_before_its_network_tells_its_address_later() {
 }
 
 #[test]
-fn a_node_on_a_network_that_leads_nowhere_names_its_address() {
+fn node_on_an_isolated_network_reports_its_address() {
     let lan = Lan::new(1);
     lan.shell("ip -n h1 route del default; ip -n h1 -6 route del default", &[]);
     let mut node = Node::on(lan.host(0), "lab1", "");

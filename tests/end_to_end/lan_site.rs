@@ -59,14 +59,14 @@ fn one_serves_what_another_has(site: &[Node], origin: &Origin) {
 }
 
 #[test]
-fn nodes_that_have_only_the_token_share_what_they_hold() {
+fn nodes_configured_with_only_a_token_share_their_caches() {
     let lan = Lan::new(3);
     let origin = origin(&lan);
     one_serves_what_another_has(&site(&lan, 3), &origin);
 }
 
 #[test]
-fn link_local_addresses_of_ipv6_are_enough() {
+fn site_forms_with_only_ipv6_link_local_addresses() {
     let lan = Lan::ipv6_only(2);
     // Between hosts nothing passes but from such addresses; each reaches itself and the origin.
     let rules = "nft add table bridge local && nft add chain bridge local f '{ type filter hook forward priority 0; }' && \
@@ -77,7 +77,7 @@ fn link_local_addresses_of_ipv6_are_enough() {
 }
 
 #[test]
-fn seeds_do_where_multicast_does_not_reach() {
+fn seeds_connect_nodes_without_multicast() {
     let lan = Lan::new(3);
     let origin = origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
@@ -87,7 +87,7 @@ fn seeds_do_where_multicast_does_not_reach() {
 }
 
 #[test]
-fn a_machine_beyond_a_router_joins_by_the_line_that_a_node_prints() {
+fn machine_behind_a_router_joins_with_the_printed_command() {
     let lan = Lan::new(2);
     let multicast = "nft add table bridge router && nft add chain bridge router f '{ type filter hook forward priority 0; }' && \
                      nft add rule bridge router f udp dport 5353 drop";
@@ -122,7 +122,7 @@ fn counted(node: &Node, name: &str) -> u64 {
 }
 
 #[test]
-fn a_foreign_token_is_kept_out_of_a_lan() {
+fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let lan = Lan::new(3);
     let origin = origin(&lan);
     let site = site(&lan, 2);
@@ -147,7 +147,7 @@ fn a_foreign_token_is_kept_out_of_a_lan() {
 }
 
 #[test]
-fn who_sends_wrong_bytes_on_a_lan_is_found_out_before_a_client_sees_one() {
+fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     let lan = Lan::new(3);
     let origin = origin(&lan);
     let site = site(&lan, 2);
@@ -215,7 +215,7 @@ fn five_nodes_share_one_fetch_over_a_slow_uplink() {
 }
 
 #[test]
-fn what_is_popular_survives_the_loss_of_its_first_holder() {
+fn popular_object_survives_the_loss_of_its_first_holder() {
     let lan = Lan::new(3);
     let origin = origin(&lan);
     let mut site = site(&lan, 3);
@@ -357,13 +357,13 @@ fn a_node_that_gets_another_address_while_it_runs_stays_in_the_site() {
 }
 
 #[test]
-fn without_multicast_too_and_be_it_the_one_that_all_know() {
+fn well_known_node_changes_address_without_multicast_and_stays_in_the_site() {
     let seeds = "[site]\nmdns = false\nseeds = [\"10.77.0.2:3142\"]\n";
     renumbered(&[seeds; 3]);
 }
 
 #[test]
-fn where_udp_does_not_pass_each_node_serves_alone_and_without_delay() {
+fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
     let lan = Lan::new(2);
     let rules = "nft add table bridge noudp && nft add chain bridge noudp f '{ type filter hook forward priority 0; }' && \
                  nft add rule bridge noudp f meta l4proto udp drop";

@@ -33,7 +33,7 @@ fn metalink(origin: &Origin, digest: &str) -> Page {
 }
 
 #[test]
-fn lists_for_each_kind_of_client() {
+fn each_kind_of_client_gets_its_mirror_list_format() {
     let origin = Origin::start();
     let (base, upstream) = (origin.url("/pub/lab"), origin.address());
     let node = Node::start(&[upstream], &format!("[repos.lab]\nupstreams = [\"{base}\"]\n"));
@@ -71,7 +71,7 @@ fn lists_for_each_kind_of_client() {
 }
 
 #[test]
-fn dnf_by_mirrorlist_and_metalink() {
+fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(rpm_repository(tree.path())).unwrap();
     let origin = Origin::start();
@@ -105,7 +105,7 @@ fn dnf_by_mirrorlist_and_metalink() {
 }
 
 #[test]
-fn digests_are_as_fresh_as_what_they_are_for() {
+fn listed_digests_are_as_fresh_as_the_metadata() {
     let origin = Origin::start();
     let digest = |of: &str| sha256(of.as_bytes());
     origin.put("/list", metalink(&origin, &digest("old")));
@@ -119,7 +119,7 @@ fn digests_are_as_fresh_as_what_they_are_for() {
 }
 
 #[test]
-fn apt_by_a_list_of_mirrors() {
+fn apt_downloads_through_a_mirror_list() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(deb_repository(tree.path())).unwrap();
     let origin = Origin::start();
@@ -155,7 +155,7 @@ fn set_up_with(lan: &Lan) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn clients_are_shared_out_among_the_nodes_when_they_are_set_up() {
+fn setup_distributes_clients_among_the_nodes() {
     let lan = Lan::new(3);
     let nodes = site(&lan, 2);
     let own = String::from("10.77.0.1:3142");
@@ -196,7 +196,7 @@ fn clients_are_shared_out_among_the_nodes_when_they_are_set_up() {
 }
 
 #[test]
-fn nodes_come_and_go_from_the_lists() {
+fn mirror_lists_follow_nodes_joining_and_leaving() {
     let lan = Lan::new(3);
     let mut nodes: Vec<Node> = ["lab1", "lab2"]
         .iter()

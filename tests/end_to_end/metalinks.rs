@@ -28,7 +28,7 @@ fn get(node: &Node, path: &str) -> Answer {
 }
 
 #[test]
-fn a_metalinks_mirrors_stand_in_for_each_other_and_the_list_is_kept_fresh() {
+fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     let (lists, second, third) = (Origin::start(), Origin::start(), Origin::start());
     let dead = free_port().to_string();
     let allow = [lists.address(), second.address(), third.address(), &dead];
@@ -79,7 +79,7 @@ fn a_metalinks_mirrors_stand_in_for_each_other_and_the_list_is_kept_fresh() {
 }
 
 #[test]
-fn a_repository_without_a_list_says_so() {
+fn repository_without_a_mirror_list_is_reported() {
     let lists = Origin::start();
     lists.put(LIST, Page::new(vec![b' '; 32 << 20]));
     let node = Node::start(&[lists.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(LIST)));

@@ -40,7 +40,7 @@ fn metalink(versions: &[&[u8]], mirrors: &[String]) -> Page {
 }
 
 #[test]
-fn a_list_stands_for_its_mirrors() {
+fn mirror_list_url_serves_files_from_its_mirrors() {
     let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
     let node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let mirrors = [one.url("/pub/lab"), two.url("/lab")];
@@ -70,7 +70,7 @@ fn a_list_stands_for_its_mirrors() {
 }
 
 #[test]
-fn only_a_root_that_the_metalink_permits_is_handed_out() {
+fn only_metadata_permitted_by_the_metalink_is_served() {
     let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
     let mut node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let mirrors = [one.url("/lab"), two.url("/lab")];
@@ -107,7 +107,7 @@ fn only_a_root_that_the_metalink_permits_is_handed_out() {
 }
 
 #[test]
-fn dnf_by_a_metalink() {
+fn dnf_downloads_through_a_metalink() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(rpm_repository(tree.path())).unwrap();
     let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
@@ -155,7 +155,7 @@ fn a_distribution_still_counts_its_machines() {
 
 /// As today's clients do: the root from one place, lists and packages from others.
 #[test]
-fn a_mirror_whose_own_root_nobody_asked_for_has_the_same_packages() {
+fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(rpm_repository(tree.path())).unwrap();
     let repository = tree.path().join("repo");
@@ -189,7 +189,7 @@ fn a_mirror_whose_own_root_nobody_asked_for_has_the_same_packages() {
 }
 
 #[test]
-fn a_package_of_an_unknown_mirror_is_known_by_its_content() {
+fn package_from_an_unknown_mirror_is_identified_by_content() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(rpm_repository(tree.path())).unwrap();
     let repository = tree.path().join("repo");

@@ -40,7 +40,7 @@ fn metrics(node: &Node) -> Vec<u8> {
 }
 
 #[test]
-fn the_metrics_are_as_prometheus_wants_them() {
+fn metrics_are_in_valid_prometheus_format() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     assert_eq!(promtool(&["check", "metrics"], &metrics(&node)), "", "of a node that has done nothing");
@@ -63,7 +63,7 @@ fn the_metrics_are_as_prometheus_wants_them() {
 }
 
 #[test]
-fn a_token_in_a_url_is_nowhere_to_be_seen() {
+fn token_in_a_url_is_redacted_everywhere() {
     const TOKEN: &str = "hV7sQ2pLx9KdTz4R";
     let origin = Origin::start();
     let base = format!("/{TOKEN}/deb");
@@ -103,7 +103,7 @@ fn a_token_in_a_url_is_nowhere_to_be_seen() {
 }
 
 #[test]
-fn what_is_deployed_names_only_metrics_that_there_are() {
+fn deployment_files_use_only_existing_metrics() {
     let node = Node::start(&[], "");
     let there = String::from_utf8(metrics(&node)).unwrap();
     let there: BTreeSet<_> = there.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
@@ -118,7 +118,7 @@ fn what_is_deployed_names_only_metrics_that_there_are() {
 }
 
 #[test]
-fn what_the_guide_says_to_write_for_prometheus_is_right() {
+fn documented_prometheus_configuration_is_valid() {
     let guide = std::fs::read_to_string(deployed("../docs/operating.md")).unwrap();
     let text = guide.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("a configuration");
     let folder = tempfile::tempdir().unwrap();
@@ -130,7 +130,7 @@ fn what_the_guide_says_to_write_for_prometheus_is_right() {
 }
 
 #[test]
-fn the_alert_rules_do_what_they_are_for() {
+fn alert_rules_pass_their_tests() {
     let rules = deployed("prometheus/alerts.yml");
     let checked = promtool(&["check", "rules", rules.to_str().unwrap()], b"");
     assert!(checked.contains("rules found"), "{checked}");
@@ -139,7 +139,7 @@ fn the_alert_rules_do_what_they_are_for() {
 }
 
 #[test]
-fn the_dashboard_is_sound() {
+fn grafana_dashboard_is_valid() {
     let text = std::fs::read_to_string(deployed("grafana/imirror.json")).unwrap();
     let dashboard: serde_json::Value = serde_json::from_str(&text).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();

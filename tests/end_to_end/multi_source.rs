@@ -88,7 +88,7 @@ impl Scene {
 }
 
 #[test]
-fn of_two_slow_holders_each_sends_its_half() {
+fn two_slow_peers_each_send_half() {
     let scene = Scene::of_two_nodes();
     let client = scene.client();
     scene.goes_well(client);
@@ -99,7 +99,7 @@ fn of_two_slow_holders_each_sends_its_half() {
 }
 
 #[test]
-fn one_that_freezes_is_stood_in_for() {
+fn frozen_peer_is_replaced() {
     let mut scene = Scene::of_two_nodes();
     let client = scene.client();
     scene.site[0].signal("-STOP");
@@ -108,7 +108,7 @@ fn one_that_freezes_is_stood_in_for() {
 }
 
 #[test]
-fn one_that_dies_is_stood_in_for() {
+fn dead_peer_is_replaced() {
     let mut scene = Scene::of_two_nodes();
     let client = scene.client();
     scene.site[1].kill();
@@ -116,7 +116,7 @@ fn one_that_dies_is_stood_in_for() {
 }
 
 #[test]
-fn one_that_lies_is_stood_in_for() {
+fn peer_that_sends_wrong_bytes_is_replaced() {
     let (lan, origin, url, body) = Scene::begin();
     let holder = start(&lan, 0, TOKEN, "");
     assert!(holder.get(&url).body == body);

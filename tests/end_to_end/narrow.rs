@@ -33,7 +33,7 @@ fn stored(site: &[Node], origin: &Origin, path: &str, size: usize, objects: u64)
 }
 
 #[test]
-fn what_nodes_say_gets_through_while_content_fills_the_cable() {
+fn control_messages_get_through_a_saturated_link() {
     const READERS: usize = 4;
     const SIZE: usize = 6_000_000;
     let lan = Lan::new(3);
@@ -85,7 +85,7 @@ fn narrow(lan: &Lan, place: usize, mtu: &str) {
 }
 
 #[test]
-fn a_path_that_takes_small_packets_only_is_no_trouble() {
+fn transfer_succeeds_over_a_small_mtu() {
     let lan = Lan::new(3);
     let origin = origin(&lan);
     narrow(&lan, 1, "1300");
@@ -97,7 +97,7 @@ fn a_path_that_takes_small_packets_only_is_no_trouble() {
 }
 
 #[test]
-fn a_path_that_takes_small_packets_only_from_now_on_is_found_out() {
+fn reduced_path_mtu_is_detected() {
     let lan = Lan::new(2);
     let origin = origin(&lan);
     let site = site(&lan, 2);

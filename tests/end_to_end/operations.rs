@@ -25,7 +25,7 @@ fn begin(node: &Node, origin: &Origin, path: &str, at_first: usize) -> (Connecti
 }
 
 #[test]
-fn a_stop_lets_clients_finish() {
+fn shutdown_lets_clients_finish() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
     let (hit, miss) = (content(1, 30_000_000), content(2, 3_000_000));
@@ -50,7 +50,7 @@ fn a_stop_lets_clients_finish() {
 
 /// The answer that is on its way is finished, and the connection is closed before the next, not in the middle of one.
 #[test]
-fn a_stop_ends_a_row_of_answers_between_two() {
+fn shutdown_closes_a_pipelined_connection_between_responses() {
     const ROW: usize = 100;
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "[freshness]\npackage = \"immutable\"\n");
@@ -82,7 +82,7 @@ fn a_stop_ends_a_row_of_answers_between_two() {
 }
 
 #[test]
-fn a_stop_answers_who_has_just_connected() {
+fn shutdown_serves_a_client_that_has_just_connected() {
     let mut node = Node::start(&[], "");
     let mut early = Connection::open(&node.address());
     // The next answer comes after that one.
@@ -115,7 +115,7 @@ fn a_second_signal_stops_at_once_and_nothing_is_lost() {
 }
 
 #[test]
-fn the_service_manager_is_told() {
+fn service_manager_receives_notifications() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
@@ -146,7 +146,7 @@ fn the_service_manager_is_told() {
 }
 
 #[test]
-fn the_control_socket_is_for_its_user_alone() {
+fn control_socket_is_restricted_to_its_owner() {
     for umask in ["000", "022", "277"] {
         let mut node = Node::new(free_port(), &[], "").under(&["sh", "-c", "umask $0; exec \"$@\"", umask]);
         node.run();
@@ -163,7 +163,7 @@ fn refused(node: &Node) -> (String, Option<i32>) {
 }
 
 #[test]
-fn a_node_that_cannot_start_says_why_and_what_to_do() {
+fn startup_failure_reports_cause_and_remedy() {
     let fresh = || Node::new(free_port(), &[], "");
     let expect = |node: &Node, words: &[&str], code| {
         let (text, ended) = refused(node);
@@ -220,7 +220,7 @@ fn said(node: &Node, line: &[&str]) -> String {
 }
 
 #[test]
-fn a_node_that_fails_is_missed_and_one_that_says_goodbye_is_not() {
+fn failed_node_is_reported_missing_but_a_departed_node_is_not() {
     let origin = Origin::start();
     let mut nodes = site(3, &origin);
     nodes[1].stop();
@@ -240,7 +240,7 @@ fn a_node_that_fails_is_missed_and_one_that_says_goodbye_is_not() {
 }
 
 #[test]
-fn doctor_has_advice_for_a_server_that_does_not_answer_and_none_for_a_mistyped_one() {
+fn doctor_gives_advice_for_an_unresponsive_server_but_not_a_mistyped_one() {
     // Nobody listens there.
     let silent = free_port().to_string();
     let node = Node::start(&[&silent], "");
@@ -256,7 +256,7 @@ fn doctor_has_advice_for_a_server_that_does_not_answer_and_none_for_a_mistyped_o
 }
 
 #[test]
-fn clients_are_listed_and_one_that_is_refused_with_the_line_that_permits_it() {
+fn client_list_shows_the_setting_that_permits_a_refused_client() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
     assert!(said(&node, &["clients"]).contains("No clients have used this node yet"));
@@ -278,7 +278,7 @@ fn clients_are_listed_and_one_that_is_refused_with_the_line_that_permits_it() {
 }
 
 #[test]
-fn why_says_where_a_file_is_where_it_came_from_and_what_went_wrong() {
+fn why_reports_location_source_and_errors_of_a_file() {
     let origin = Origin::start();
     let nodes = site(2, &origin);
     let url = origin.url("/pool/vlc_3.0.21-1_amd64.deb");
@@ -325,7 +325,7 @@ fn why_says_where_a_file_is_where_it_came_from_and_what_went_wrong() {
 }
 
 #[test]
-fn a_node_that_was_started_by_hand_joins_when_it_is_started_again() {
+fn manually_started_node_joins_after_a_restart() {
     let [first, mut second] = ["lab1", "lab2"].map(|name| {
         let mut node = Node::new(free_port(), &[], "").with_variable("IMIRROR_NAME", name);
         node.run();

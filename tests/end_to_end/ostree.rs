@@ -77,7 +77,7 @@ fn pull(repo: &Path) -> Output {
 }
 
 #[test]
-fn ostree_gets_each_object_once_for_all() {
+fn ostree_objects_are_downloaded_once_for_all_clients() {
     let world = World::new();
     for version in 1..=2 {
         world.commit(version);
@@ -114,7 +114,7 @@ fn a_damaged_or_repacked_object_is_not_kept() {
 }
 
 #[test]
-fn libostree_is_sent_elsewhere_at_once_when_the_server_is_gone() {
+fn libostree_fails_over_at_once_when_upstream_is_down() {
     let world = World::new();
     world.commit(1);
     world.origin.set_down(true);

@@ -66,7 +66,7 @@ fn busy() -> (Origin, Node, Connection) {
 }
 
 #[test]
-fn any_node_shows_what_the_others_do() {
+fn any_node_shows_the_activity_of_its_peers() {
     let origin = Origin::start();
     let site = site(2, &origin);
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 3_000_000)));
@@ -114,7 +114,7 @@ fn any_node_shows_what_the_others_do() {
 }
 
 #[test]
-fn in_a_browser_the_page_is_live_and_asks_only_its_node() {
+fn web_ui_updates_live_and_contacts_only_its_node() {
     let (origin, mut node, mut download) = busy();
     let mut browser = Browser::start();
     let url = format!("http://{}/-/", node.address());
@@ -173,7 +173,7 @@ fn in_a_browser_the_page_is_live_and_asks_only_its_node() {
 }
 
 #[test]
-fn without_scripts_the_tables_are_there() {
+fn tables_are_rendered_without_javascript() {
     let (_origin, node, _download) = busy();
     let mut browser = Browser::start();
     browser.scripts(false);
@@ -223,7 +223,7 @@ fn any_node_shows_the_whole_site() {
 }
 
 #[test]
-fn the_set_up_page_is_for_the_address_that_the_reader_used() {
+fn setup_page_uses_the_requested_address() {
     let (_origin, node, _download) = busy();
     let mut browser = Browser::start();
     let address = node.address().replace("127.0.0.1", "localhost");
@@ -251,7 +251,7 @@ fn the_set_up_page_is_for_the_address_that_the_reader_used() {
 }
 
 #[test]
-fn the_pages_are_strict() {
+fn web_ui_responses_have_strict_security_headers() {
     let node = Node::start(&[], "");
     let own = node.address();
     for path in [
@@ -288,7 +288,7 @@ fn the_pages_are_strict() {
 }
 
 #[test]
-fn events_come_at_once_to_a_bounded_number_and_end_with_the_node() {
+fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
     let mut node = Node::new(free_port(), &[], "");
     node.run();
     let listen = || {
@@ -334,7 +334,7 @@ fn look(browser: &mut Browser, name: &str) {
 }
 
 #[test]
-fn an_empty_page_has_the_first_line_to_copy() {
+fn empty_web_ui_shows_the_setup_command() {
     let node = Node::start(&[], "");
     let mut browser = Browser::start();
     browser.open(&format!("http://{}/-/", node.address()));
@@ -431,7 +431,7 @@ fn saved(node: &Node) -> u64 {
 }
 
 #[test]
-fn what_a_node_has_saved_counts_after_it_has_gone() {
+fn savings_of_a_departed_node_are_still_counted() {
     let origin = Origin::start();
     let mut nodes = site(2, &origin);
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 1_000_000)));
@@ -463,7 +463,7 @@ fn what_a_node_has_saved_counts_after_it_has_gone() {
 }
 
 #[test]
-fn what_was_saved_outlives_the_node() {
+fn savings_survive_a_restart() {
     let (_origin, mut node, download) = busy();
     drop(download);
     node.wait_for(|| node.status()["history"]["total"]["misses"].as_u64() >= Some(1));

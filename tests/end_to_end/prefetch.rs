@@ -82,7 +82,7 @@ fn prefetch(node: &Node, arguments: &[&str]) -> (i32, String) {
 }
 
 #[test]
-fn an_update_of_what_is_popular_is_there_before_it_is_asked_for() {
+fn update_of_a_popular_package_is_prefetched() {
     let origin = Origin::start();
     publish(&origin, 1, &[package("vlc", 1, "", 300_000), package("rare", 1, "", 10_000)]);
     let node = Node::start(&[origin.address()], HELPER);
@@ -105,7 +105,7 @@ fn an_update_of_what_is_popular_is_there_before_it_is_asked_for() {
 }
 
 #[test]
-fn a_new_node_reads_the_lists_that_clients_have_already() {
+fn new_node_reads_package_indexes_that_clients_already_have() {
     let origin = Origin::start();
     publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
     let node = Node::start(&[origin.address()], &format!("{HELPER}prepopulate = [\"vlc\"]\n"));
@@ -115,7 +115,7 @@ fn a_new_node_reads_the_lists_that_clients_have_already() {
 }
 
 #[test]
-fn what_is_popular_is_known_after_a_restart() {
+fn popularity_survives_a_restart() {
     let origin = Origin::start();
     publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
     let mut node = Node::start(&[origin.address()], HELPER);
@@ -131,7 +131,7 @@ fn what_is_popular_is_known_after_a_restart() {
 }
 
 #[test]
-fn three_nodes_fetch_it_once() {
+fn three_nodes_prefetch_each_package_once() {
     let origin = Origin::start();
     let names = ["a", "b", "c", "d", "e", "f"];
     let all = |version| names.map(|name| package(name, version, "", 50_000));
@@ -156,7 +156,7 @@ fn three_nodes_fetch_it_once() {
 }
 
 #[test]
-fn what_is_listed_installs_with_what_it_needs_while_upstream_is_down() {
+fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
     let tree = TempDir::new().unwrap();
     let root = tree.path().join("repo");
     std::fs::create_dir_all(root.join("pool")).unwrap();
@@ -204,7 +204,7 @@ fn what_is_listed_installs_with_what_it_needs_while_upstream_is_down() {
 }
 
 #[test]
-fn what_is_listed_is_there_before_the_first_machine() {
+fn listed_package_is_prefetched_before_the_first_client() {
     let origin = Origin::start();
     let packages = [package("vlc", 1, "codec", 300_000), package("codec", 1, "", 1000), package("other", 1, "", 1000)];
     publish(&origin, 1, &packages);
@@ -287,7 +287,7 @@ fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
 }
 
 #[test]
-fn what_is_listed_is_found_below_the_top_of_a_mirror_whichever_familys() {
+fn listed_package_is_found_under_the_mirror_root_for_every_family() {
     for shows_folders in [false, true] {
         let origin = Origin::start();
         let packages = publish_everything(&origin);
@@ -310,7 +310,7 @@ fn what_is_listed_is_found_below_the_top_of_a_mirror_whichever_familys() {
 }
 
 #[test]
-fn it_waits_for_its_window_and_yields_to_clients() {
+fn prefetcher_waits_for_its_window_and_yields_to_clients() {
     let origin = Origin::start();
     let size = 3_000_000;
     publish(&origin, 1, &[package("vlc", 1, "", size)]);
@@ -339,7 +339,7 @@ fn it_waits_for_its_window_and_yields_to_clients() {
 }
 
 #[test]
-fn it_goes_on_after_a_restart_where_it_was() {
+fn prefetcher_resumes_after_a_restart() {
     let origin = Origin::start();
     let size = 4_000_000;
     publish(&origin, 1, &[package("vlc", 1, "", size)]);
@@ -357,7 +357,7 @@ fn it_goes_on_after_a_restart_where_it_was() {
 }
 
 #[test]
-fn switched_off_it_fetches_nothing_but_when_it_is_called() {
+fn disabled_prefetcher_runs_only_on_request() {
     let asked = |origin: &Origin| [RELEASE, LIST].map(|path| origin.seen(path).len());
     let [(origin, node, by_clients), (_other_origin, switched_on, _)] = [false, true].map(|enabled| {
         let origin = Origin::start();
@@ -391,7 +391,7 @@ fn switched_off_it_fetches_nothing_but_when_it_is_called() {
 }
 
 #[test]
-fn what_a_client_has_kept_is_imported_once_it_is_checked() {
+fn client_cache_is_imported_after_verification() {
     let origin = Origin::start();
     let packages = [package("vlc", 1, "", 200_000), package("mc", 1, "", 1000), package("bad", 1, "", 500)];
     publish(&origin, 1, &packages);
@@ -426,7 +426,7 @@ fn what_a_client_has_kept_is_imported_once_it_is_checked() {
 }
 
 #[test]
-fn what_is_superseded_goes_first() {
+fn superseded_packages_are_evicted_first() {
     let origin = Origin::start();
     let size = 4_000_000;
     let first = [package("hot", 1, "", size), package("cold", 1, "", size)];
@@ -462,7 +462,7 @@ fn what_is_superseded_goes_first() {
 }
 
 #[test]
-fn dnf_installs_what_is_listed_while_upstream_is_down() {
+fn dnf_installs_listed_packages_while_upstream_is_down() {
     let tree = TempDir::new().unwrap();
     std::fs::create_dir_all(tree.path().join("repo/Packages")).unwrap();
     std::fs::create_dir_all(tree.path().join("SPECS")).unwrap();

@@ -119,7 +119,7 @@ fn get(from: &Host, address: &str, host: &str, path: &str) -> Answer {
 }
 
 #[test]
-fn by_a_router() {
+fn traffic_redirected_by_a_router_is_served() {
     let site = Site::behind(&router());
     site.serves_packages_and_forwards_the_rest();
     site.serves_its_own();
@@ -134,7 +134,7 @@ fn by_a_router() {
 }
 
 #[test]
-fn by_the_node_as_gateway() {
+fn traffic_intercepted_by_a_gateway_node_is_served() {
     let site = Site::behind(GATEWAY);
     site.serves_packages_and_forwards_the_rest();
     site.serves_its_own();
@@ -148,7 +148,7 @@ fn by_the_node_as_gateway() {
 }
 
 #[test]
-fn other_names_of_a_node_at_port_80() {
+fn node_recognises_its_other_names_on_port_80() {
     let site = Site::behind(&router());
     site.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(content(1, 50_000)));
     // A reverse proxy that hands on the host and says nothing of itself.

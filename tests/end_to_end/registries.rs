@@ -51,7 +51,7 @@ fn reason(answer: &Answer) -> String {
 }
 
 #[test]
-fn what_a_digest_names_is_one_object_everywhere() {
+fn same_digest_is_one_object_everywhere() {
     let world = World::new();
     let (one, other) = (Registry::start(&world.authority), Registry::start(&world.authority));
     let layer = content(1, 1_000_000);
@@ -101,7 +101,7 @@ fn what_a_digest_names_is_one_object_everywhere() {
 }
 
 #[test]
-fn a_tag_means_what_it_means_now_or_what_it_meant_last() {
+fn tag_resolves_to_its_current_or_last_known_digest() {
     let world = World::new();
     let registry = Registry::start(&world.authority);
     let mut node = world.node(&[&registry]);
@@ -123,7 +123,7 @@ fn a_tag_means_what_it_means_now_or_what_it_meant_last() {
 }
 
 #[test]
-fn a_layer_that_breaks_off_goes_on_by_another_address() {
+fn interrupted_layer_resumes_from_another_address() {
     let world = World::new();
     let registry = Registry::start(&world.authority);
     let layer = content(1, 3_000_000);
@@ -136,7 +136,7 @@ fn a_layer_that_breaks_off_goes_on_by_another_address() {
 }
 
 #[test]
-fn what_is_not_what_its_digest_says_reaches_nobody() {
+fn content_that_does_not_match_its_digest_is_never_served() {
     let world = World::new();
     let registry = Registry::start(&world.authority);
     let [manifest, digest] = registry.push("lab/a:1", content(1, 50_000));
@@ -167,7 +167,7 @@ fn what_is_not_what_its_digest_says_reaches_nobody() {
 }
 
 #[test]
-fn a_registry_that_has_had_enough_is_left_alone_by_the_whole_site() {
+fn rate_limited_registry_is_paused_for_the_whole_site() {
     let world = World::new();
     let registry = Registry::start(&world.authority);
     let addresses: Vec<SocketAddr> = (0..2).map(|_| free_port()).collect();
@@ -206,7 +206,7 @@ fn a_registry_that_has_had_enough_is_left_alone_by_the_whole_site() {
 }
 
 #[test]
-fn what_the_store_has_no_room_for_passes_through_whole() {
+fn content_that_does_not_fit_passes_through_whole() {
     let world = World::new();
     let registry = Registry::start(&world.authority);
     let layer = content(1, 9_000_000);
@@ -327,7 +327,7 @@ fn paged_tag_list_is_complete_when_its_links_are_followed() {
 
 /// podman tries that first.
 #[test]
-fn a_handshake_on_the_plain_port_is_refused_at_once() {
+fn tls_handshake_on_the_plain_port_is_refused_at_once() {
     let node = Node::start(&[], "");
     let mut connection = Connection::over(TcpStream::connect(node.address()).unwrap());
     connection.send("\u{16}\u{3}\u{1}\u{1}\u{0}\u{1}");
@@ -353,7 +353,7 @@ fn podman(storage: &Path, etc: &Path, image: &str) -> Output {
 }
 
 #[test]
-fn podman_pulls_by_the_node_and_goes_on_without_it() {
+fn podman_pulls_through_the_node_and_falls_back_to_upstream() {
     on_loopback_alone(|| {
         let world = World::new();
         let etc = world.folder.path();

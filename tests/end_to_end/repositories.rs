@@ -60,7 +60,7 @@ fn get(node: &Node, origin: &Origin, name: &str) -> Answer {
 }
 
 #[test]
-fn one_package_by_two_mirrors_is_fetched_once() {
+fn package_from_two_mirrors_is_fetched_once() {
     let (one, two) = (Origin::start(), Origin::start());
     let (body, other) = (content(1, 300_000), content(2, 1000));
     for origin in [&one, &two] {
@@ -95,7 +95,7 @@ fn one_package_by_two_mirrors_is_fetched_once() {
 }
 
 #[test]
-fn what_is_purged_by_any_of_its_urls_is_gone_under_all() {
+fn purge_of_one_url_removes_the_object_under_all_urls() {
     let (one, two) = (Origin::start(), Origin::start());
     let body = content(1, 100_000);
     let lab = format!("[repos.lab]\nupstreams = [\"{}\"]\n", one.url("/d"));
@@ -127,7 +127,7 @@ fn what_is_purged_by_any_of_its_urls_is_gone_under_all() {
 }
 
 #[test]
-fn what_was_fetched_before_its_metadata_is_found_too() {
+fn package_fetched_before_its_metadata_is_found_too() {
     let (one, two) = (Origin::start(), Origin::start());
     let body = content(1, 100_000);
     for origin in [&one, &two] {
@@ -158,7 +158,7 @@ fn two_contents_under_one_name_are_two_objects() {
 }
 
 #[test]
-fn a_stored_package_that_is_not_what_the_metadata_names_is_fetched_anew() {
+fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
     let origin = Origin::start();
     let (wrong, right) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &right)]);
@@ -176,7 +176,7 @@ fn a_stored_package_that_is_not_what_the_metadata_names_is_fetched_anew() {
 }
 
 #[test]
-fn what_a_newer_root_names_is_right_although_no_client_has_asked_for_that_root() {
+fn package_from_newer_unrequested_metadata_is_served_correctly() {
     let origin = Origin::start();
     publish(&origin, 1, &[("hello", &content(1, 50_000)), ("other", &content(2, 50_000))]);
     let node = Node::start(&[origin.address()], "");
@@ -207,7 +207,7 @@ fn what_a_newer_root_names_is_right_although_no_client_has_asked_for_that_root()
 
 /// As with reproducible builds, on a server without tags.
 #[test]
-fn a_root_whose_date_never_changes_is_followed_too() {
+fn metadata_updates_are_detected_although_the_date_never_changes() {
     let origin = Origin::start();
     let publish = |day: u8, body: &[u8]| {
         publish(&origin, day, &[("hello", body)]);
@@ -226,7 +226,7 @@ fn a_root_whose_date_never_changes_is_followed_too() {
 }
 
 #[test]
-fn lists_that_disagree_leave_it_to_upstream() {
+fn conflicting_package_indexes_defer_to_upstream() {
     let origin = Origin::start();
     let (old, new) = (content(1, 50_000), content(2, 50_000));
     // One pool of two suites, of which one still names what was there before.
@@ -246,7 +246,7 @@ fn lists_that_disagree_leave_it_to_upstream() {
 }
 
 #[test]
-fn a_name_that_stays_while_its_content_changes_is_asked_for_each_time() {
+fn mutable_file_name_is_revalidated_on_every_request() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let path = "/flat/app_amd64.deb";
@@ -268,7 +268,7 @@ fn a_name_that_stays_while_its_content_changes_is_asked_for_each_time() {
 }
 
 #[test]
-fn what_is_gone_upstream_is_served_as_long_as_an_index_names_it() {
+fn package_removed_upstream_is_served_while_an_index_lists_it() {
     let (origin, folder) = (Origin::start(), TempDir::new().unwrap());
     let node = Node::start(&[origin.address()], "");
     std::fs::write(folder.path().join("APKINDEX"), "P:b\nV:1.0-r0\nA:x86_64\nS:1000\n\n").unwrap();
@@ -286,7 +286,7 @@ fn what_is_gone_upstream_is_served_as_long_as_an_index_names_it() {
 }
 
 #[test]
-fn a_corrupt_mirror_is_found_out_and_avoided() {
+fn corrupt_mirror_is_detected_and_avoided() {
     let (bad, good) = (Origin::start(), Origin::start());
     let (small, large, next) = (content(1, 40_000), content(2, 3_000_000), content(3, 2_000_000));
     for origin in [&bad, &good] {
@@ -314,7 +314,7 @@ fn a_corrupt_mirror_is_found_out_and_avoided() {
 
 /// Perhaps it is the metadata that is out of date: then the client's is, too, or it knows better.
 #[test]
-fn a_package_that_contradicts_its_list_is_cut_off_once_and_then_left_to_the_client() {
+fn package_that_contradicts_its_index_is_aborted_once_then_passed_through() {
     let origin = Origin::start();
     let (listed, sent) = (content(1, 3_000_000), content(2, 3_000_000));
     publish(&origin, 1, &[("hello", &listed)]);
@@ -328,7 +328,7 @@ fn a_package_that_contradicts_its_list_is_cut_off_once_and_then_left_to_the_clie
 }
 
 #[test]
-fn of_a_small_package_no_client_sees_the_wrong_bytes() {
+fn wrong_bytes_of_a_small_package_reach_no_client() {
     let (bad, good) = (Origin::start(), Origin::start());
     let small = content(1, 40_000);
     for origin in [&bad, &good] {
@@ -348,7 +348,7 @@ fn of_a_small_package_no_client_sees_the_wrong_bytes() {
 }
 
 #[test]
-fn names_that_the_metadata_has_are_had_from_the_mirror_that_has_them() {
+fn listed_files_are_fetched_from_the_mirror_that_has_them() {
     let (lagging, other) = (Origin::start(), Origin::start());
     let body = content(1, 100_000);
     for origin in [&lagging, &other] {
@@ -372,7 +372,7 @@ fn names_that_the_metadata_has_are_had_from_the_mirror_that_has_them() {
 }
 
 #[test]
-fn the_word_of_the_mirror_that_a_client_has_named_counts() {
+fn mirror_named_by_the_client_is_authoritative() {
     let (named, other) = (Origin::start(), Origin::start());
     let body = content(1, 100_000);
     let node = Node::start(&[named.address(), other.address()], "");
@@ -386,7 +386,7 @@ fn the_word_of_the_mirror_that_a_client_has_named_counts() {
 }
 
 #[test]
-fn malformed_metadata_is_passed_on_as_it_came() {
+fn malformed_metadata_passes_through_unchanged() {
     let origin = Origin::start();
     let body = content(1, 50_000);
     publish(&origin, 1, &[("hello", &body)]);
@@ -405,7 +405,7 @@ fn malformed_metadata_is_passed_on_as_it_came() {
 
 /// Two mirrors of one tree, and a client of each.
 #[test]
-fn a_root_that_must_not_be_stored_ends_what_the_one_before_it_promised() {
+fn uncacheable_metadata_invalidates_earlier_expected_checksums() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     publish(&origin, 1, &[("hello", &content(1, 100))]);
@@ -419,7 +419,7 @@ fn a_root_that_must_not_be_stored_ends_what_the_one_before_it_promised() {
 }
 
 #[test]
-fn a_checksum_in_a_name_yields_to_what_the_metadata_says() {
+fn metadata_overrides_a_checksum_in_a_file_name() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let list = b"<metadata packages=\"0\"></metadata>".to_vec();
@@ -448,7 +448,7 @@ fn by_two_mirrors(tree: &Path, package: &Path, suffix: &str, client: impl Fn(&No
 }
 
 #[test]
-fn apt_by_two_mirrors() {
+fn apt_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
     let package = deb_repository(tree.path());
     by_two_mirrors(&tree.path().join("repo"), &package, ".deb", |node, origin, folder| {
@@ -457,7 +457,7 @@ fn apt_by_two_mirrors() {
 }
 
 #[test]
-fn dnf_by_two_mirrors() {
+fn dnf_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
     let package = rpm_repository(tree.path());
     by_two_mirrors(&tree.path().join("repo"), &package, ".rpm", |node, origin, folder| {
@@ -487,7 +487,7 @@ fn rpm_root(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
 }
 
 #[test]
-fn packages_above_a_configured_repository() {
+fn packages_above_a_configured_repository_are_served() {
     let (origin, other) = (Origin::start(), Origin::start());
     rpm_root(&origin, "/yum/repos/lab", None);
     rpm_root(&other, "/other", None);
@@ -517,7 +517,7 @@ fn packages_above_a_configured_repository() {
 
 /// Amazon Linux has all of its packages there.
 #[test]
-fn packages_above_their_repository_are_known_by_what_its_list_says() {
+fn packages_above_their_repository_are_identified_by_its_index() {
     let (one, two) = (Origin::start(), Origin::start());
     let body = content(1, 50_000);
     let more = format!("[repos.lab]\nupstreams = [\"{}\"]\n", two.url("/x/yum/repos/lab"));
@@ -549,7 +549,7 @@ fn packages_above_their_repository_are_known_by_what_its_list_says() {
 }
 
 #[test]
-fn a_package_that_a_node_has_without_its_list_is_not_fetched_again() {
+fn package_cached_without_its_index_is_not_fetched_again() {
     let origin = Origin::start();
     let (hello, other, changed) = (content(1, 300_000), content(2, 200_000), content(3, 300_000));
     publish(&origin, 1, &[("hello", &hello), ("other", &other)]);
@@ -573,7 +573,7 @@ fn a_package_that_a_node_has_without_its_list_is_not_fetched_again() {
 
 /// Arch's databases are themselves the lists: who has one asks in the same moment for a package.
 #[test]
-fn what_a_database_names_is_found_here_as_soon_as_it_has_come() {
+fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
     let (one, two) = (Origin::start(), Origin::start());
     let node = Node::start(&[one.address(), two.address()], "");
     let folder = TempDir::new().unwrap();
@@ -609,7 +609,7 @@ fn what_a_database_names_is_found_here_as_soon_as_it_has_come() {
 }
 
 #[test]
-fn a_list_that_is_wrong_spoils_nothing() {
+fn wrong_package_index_does_not_corrupt_the_cache() {
     let origin = Origin::start();
     let (right, wrong) = (content(1, 300_000), content(2, 300_000));
     // One pool of two suites, of which one has a digest that was never right.
@@ -634,7 +634,7 @@ fn a_list_that_is_wrong_spoils_nothing() {
 }
 
 #[test]
-fn a_metalink_of_the_node_names_the_current_root() {
+fn generated_metalink_names_the_current_metadata() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(rpm_repository(tree.path())).unwrap();
     let origin = Origin::start();

@@ -49,7 +49,7 @@ fn ten_pipelined_requests_are_answered_in_order_with_title_case_names() {
 
 /// A hot object is answered before the request has been looked at in full: nobody can tell.
 #[test]
-fn a_hot_answer_is_the_same_however_it_is_asked_for() {
+fn fast_path_response_matches_the_normal_response() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "[log]\naccess = \"squid\"\n[freshness]\npackage = \"immutable\"\n");
     for (seed, length) in [(1, 1000), (2, 20_000), (3, 200_000)] {
@@ -108,7 +108,7 @@ fn a_hot_answer_is_the_same_however_it_is_asked_for() {
 }
 
 #[test]
-fn a_mistyped_address_stands_in_the_log() {
+fn mistyped_address_is_logged() {
     let node = Node::start(&[], "[log]\naccess = \"squid\"\n");
     assert_eq!(request(&node.address(), "GET", "/nonsense/foo?key", &node.address(), &[]).status, 400);
     let log = || std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
@@ -147,7 +147,7 @@ fn connect_reaches_permitted_ports_only() {
 }
 
 #[test]
-fn pages_health_metrics_and_foreign_names() {
+fn node_serves_its_own_endpoints_and_checks_the_host_name() {
     let node = Node::start(&[], "");
     let address = node.address();
     let page = |path: &str, host: &str| request(&address, "GET", path, host, &[]);
@@ -172,7 +172,7 @@ fn pages_health_metrics_and_foreign_names() {
 }
 
 #[test]
-fn clients_that_are_not_permitted_are_told() {
+fn unauthorised_client_gets_an_explanation() {
     let mut node = Node::start(&[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
     let answer = node.get("http://example.org/a.deb");
     let text = String::from_utf8(answer.body).unwrap();
@@ -191,7 +191,7 @@ fn loops_are_refused() {
 }
 
 #[test]
-fn a_parent_proxy_is_the_only_way_out() {
+fn all_upstream_requests_use_the_parent_proxy() {
     let parent = Origin::start();
     let more = format!("proxy = \"http://user:secret@{}\"\n", parent.address());
     let node = Node::start(&[], &more);
@@ -204,7 +204,7 @@ fn a_parent_proxy_is_the_only_way_out() {
 }
 
 #[test]
-fn redirects_are_followed_inside() {
+fn node_follows_redirects_itself() {
     let origin = Origin::start();
     let elsewhere = Origin::start();
     let node = Node::start(&[origin.address(), elsewhere.address()], "");
@@ -232,7 +232,7 @@ fn redirects_are_followed_inside() {
 
 /// The status tells apt whether a file is missing or its server in trouble.
 #[test]
-fn what_breaks_off_upstream_has_its_head_and_beginning_here() {
+fn interrupted_upstream_response_delivers_its_headers_and_first_bytes() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     origin.put("/page.html", Page::new(b"a beginning".to_vec()).with(Trouble::TooShort));

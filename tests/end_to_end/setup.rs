@@ -188,20 +188,20 @@ fn signed_deb_repository(tree: &Path) -> PathBuf {
 }
 
 #[test]
-fn apt_with_sources_in_lines() {
+fn setup_configures_apt_with_one_line_sources() {
     let sources = ("/etc/apt/sources.list.d/lab.list", "deb [arch=amd64 signed-by=TREE/key.gpg] BASE stable main\n");
     one_line_is_enough(&[APT_SETTINGS, sources]);
 }
 
 #[test]
-fn apt_with_sources_in_stanzas() {
+fn setup_configures_apt_with_deb822_sources() {
     let sources =
         "Types: deb\nURIs: BASE\nSuites: stable\nComponents: main\nArchitectures: amd64\nSigned-By: TREE/key.gpg\n";
     one_line_is_enough(&[APT_SETTINGS, ("/etc/apt/sources.list.d/lab.sources", sources)]);
 }
 
 #[test]
-fn apt_with_a_list_of_mirrors() {
+fn setup_configures_apt_with_a_mirror_list() {
     let list = "deb [arch=amd64 signed-by=TREE/key.gpg] mirror+file:/etc/apt/mirrors/lab.list stable main\n";
     let files = [APT_SETTINGS, ("/etc/apt/sources.list", list), ("/etc/apt/mirrors/lab.list", "BASE\n")];
     one_line_is_enough(&files);
@@ -254,7 +254,7 @@ const PACKAGE: &str = "/pool/imirror-hello_1.0_all.deb";
 
 /// apt stops where a transport is missing or ends early.
 #[test]
-fn apt_goes_on_where_our_program_is_missing_or_damaged() {
+fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
     for system in System::BOTH {
         let lab = Lab::of(system);
         assert_eq!(lab.past_the_node(), 0);
@@ -277,7 +277,7 @@ fn apt_goes_on_where_our_program_is_missing_or_damaged() {
 
 /// apt starts another transport for the server that a redirect leads to.
 #[test]
-fn apt_asks_a_silent_node_once_a_run() {
+fn apt_tries_an_unresponsive_node_once_per_run() {
     let lab = Lab::new();
     let redirector = Origin::start_on(TcpListener::bind("127.0.0.2:0").unwrap());
     for path in ["/dists/stable/InRelease", PACKAGES] {
@@ -294,7 +294,7 @@ fn apt_asks_a_silent_node_once_a_run() {
 
 /// An upgrade that has stopped between perl and its libraries is for apt to finish.
 #[test]
-fn apt_goes_on_where_perl_does_not_run() {
+fn apt_falls_back_when_perl_is_broken() {
     let lab = Lab::new();
     lab.client.sh("printf '#!/bin/sh\\nexit 127\\n' >/tmp/perl; chmod 755 /tmp/perl; mv -f /tmp/perl /usr/bin/perl");
     assert_eq!(lab.past_the_node(), 3);
@@ -302,7 +302,7 @@ fn apt_goes_on_where_perl_does_not_run() {
 
 /// apt puts the folder of `RootDir` before the path of our program, too.
 #[test]
-fn apt_with_another_root() {
+fn apt_works_with_another_root_directory() {
     let lab = Lab::new();
     let said = lab.client.sh(
         "mkdir -p /other/etc/apt /other/usr/lib /other/usr/share /other/var/cache/apt /other/var/lib/apt/lists /other/var/lib/dpkg
@@ -317,7 +317,7 @@ fn apt_with_another_root() {
 
 /// People who had written the node as the proxy before gave it the name that they knew.
 #[test]
-fn apt_goes_on_without_a_node_that_is_its_proxy_by_another_name() {
+fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
     let mut lab = Lab::new();
     let proxy = "Acquire::http::Proxy \\\"http://127.0.0.99:3142\\\";";
     lab.client.sh(&format!("echo \"{proxy}\" >/etc/apt/apt.conf.d/30imirror"));
@@ -327,7 +327,7 @@ fn apt_goes_on_without_a_node_that_is_its_proxy_by_another_name() {
 }
 
 #[test]
-fn apt_goes_on_when_the_node_ends_or_hangs_on_the_way() {
+fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
     for signal in ["-KILL", "-STOP"] {
         let lab = Lab::new();
         // The node waits for the rest of the package, the client would get it at once.
@@ -363,7 +363,7 @@ fn apt_waits_for_a_busy_mirror() {
 
 /// Over HTTPS, from which each client gets these itself.
 #[test]
-fn what_is_not_for_a_node_stays_between_apt_and_its_server() {
+fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
     const TOKEN: &str = "hV7sQ2pLx9KdTz4R";
     let (tree, authority) = (TempDir::new().unwrap(), Authority::default());
     signed_deb_repository(tree.path());
@@ -415,7 +415,7 @@ fn what_is_not_for_a_node_stays_between_apt_and_its_server() {
 }
 
 #[test]
-fn a_node_that_may_not_serve_a_client_says_so_through_any_program() {
+fn refused_client_sees_the_reason_in_every_program() {
     let node = Node::start(&[], "[clients]\nallow = [\"192.0.2.1\"]\n");
     let client = Machine::with(&[]);
     for fetch in ["curl -fsS", "busybox wget -qO-"] {

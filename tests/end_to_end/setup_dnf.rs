@@ -69,7 +69,7 @@ fn directly(origin: &Origin) -> usize {
 }
 
 #[test]
-fn what_dnf_has_read_decides() {
+fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
     for system in System::BOTH {
         let mut site = Site::new(system);
         for (arguments, past) in [
@@ -90,21 +90,21 @@ fn what_dnf_has_read_decides() {
 }
 
 #[test]
-fn wget_does_where_there_is_no_curl() {
+fn wget_is_used_when_curl_is_missing() {
     let site = Site::new(System::Stable);
     site.client.sh("rm /usr/bin/curl");
     assert!(!site.goes_past_anew(""));
 }
 
 #[test]
-fn the_first_of_several_servers_may_be_gone() {
+fn dnf_works_when_the_first_of_several_servers_is_down() {
     let site = Site::new(System::Stable);
     let urls = format!("{},{}", site.origin.url("/gone"), site.origin.url(""));
     assert!(!site.goes_past_anew(&format!("--repo=lab1 --setopt=lab1.baseurl={urls}")));
 }
 
 #[test]
-fn a_package_may_be_called_like_a_command_that_fetches_nothing() {
+fn package_named_like_a_subcommand_still_uses_the_node() {
     for system in System::BOTH {
         let site = Site::new(system);
         assert!(!site.goes_past("repoquery check"), "{system:?}");
@@ -116,7 +116,7 @@ fn a_package_may_be_called_like_a_command_that_fetches_nothing() {
 
 /// dnf enables their repositories after it has read the others.
 #[test]
-fn sources_come_by_the_node() {
+fn source_packages_are_downloaded_through_the_node() {
     for system in System::BOTH {
         let site = Site::new(system);
         site.client.sh(
@@ -130,7 +130,7 @@ fn sources_come_by_the_node() {
 
 /// Scripts fetch from them, on other machines, too.
 #[test]
-fn urls_that_dnf_shows_are_those_of_the_servers() {
+fn dnf_prints_upstream_urls() {
     for system in System::BOTH {
         let site = Site::new(system);
         let url = site.client.sh("dnf -qy --releasever=1 --repo=lab1 repoquery --location imirror-hello");
@@ -139,7 +139,7 @@ fn urls_that_dnf_shows_are_those_of_the_servers() {
 }
 
 #[test]
-fn metadata_is_there_whichever_way_it_came() {
+fn cached_metadata_is_usable_with_and_without_the_node() {
     for system in System::BOTH {
         let mut site = Site::new(system);
         assert!(!site.goes_past_anew(""));
@@ -155,7 +155,7 @@ fn metadata_is_there_whichever_way_it_came() {
 }
 
 #[test]
-fn a_node_that_never_answers_is_asked_once() {
+fn unresponsive_node_is_tried_once() {
     for system in System::BOTH {
         let site = Site::new(system);
         let silent = SilentNode::named_to(&site.client);
@@ -165,7 +165,7 @@ fn a_node_that_never_answers_is_asked_once() {
 }
 
 #[test]
-fn dnf_does_not_miss_our_program() {
+fn dnf_works_when_the_imirror_program_is_missing() {
     for system in System::BOTH {
         let site = Site::new(system);
         let program = "/usr/local/lib/imirror/dnf-repositories";
@@ -182,7 +182,7 @@ fn dnf_does_not_miss_our_program() {
 }
 
 #[test]
-fn no_node_is_asked_for_a_private_url() {
+fn private_url_is_never_sent_to_a_node() {
     let site = Site::new(System::Stable);
     let table = include_str!("../../node/src/server/setup/private_urls.txt");
     let kept = table.lines().filter_map(|line| line.strip_prefix("private ").or(line.strip_prefix("query ")));
@@ -197,7 +197,7 @@ fn no_node_is_asked_for_a_private_url() {
 
 /// microdnf and PackageKit read these copies, and cannot be asked for their settings.
 #[test]
-fn copies_leave_to_https_what_nothing_else_protects() {
+fn repository_copies_keep_https_for_unsigned_content() {
     let site = Site::new(System::Stable);
     site.client.sh(
         "touch /usr/bin/microdnf; sed -i /repo_gpgcheck/d /etc/yum.repos.d/lab.repo; mkdir /etc/dnf/repos.override.d",
@@ -218,13 +218,13 @@ fn copies_leave_to_https_what_nothing_else_protects() {
 
 /// dnf5 lets no plugin change a base URL of the command line.
 #[test]
-fn a_repository_that_the_command_line_names_stays_whole() {
+fn repository_from_the_command_line_is_left_unchanged() {
     let site = Site::new(System::Today);
     assert!(site.goes_past_anew(&format!("--repo=lab1 --setopt=lab1.baseurl={}", site.origin.url(""))));
 }
 
 #[test]
-fn a_list_of_mirrors_is_one_repository_at_the_node() {
+fn mirror_list_is_one_repository_on_the_node() {
     for system in System::BOTH {
         let mut site = Site::new(system);
         let list = format!("{}\n{}\n", site.origin.url("/gone"), site.origin.url(""));

@@ -51,7 +51,7 @@ fn set_up(client: &Machine, node: &Node, manager: &str) -> String {
 
 /// Some servers serve package managers alone.
 #[test]
-fn repositories_are_tried_under_the_name_of_their_package_manager() {
+fn repositories_are_probed_with_their_package_managers_user_agent() {
     for (system, is_curl_there) in [(System::Stable, true), (System::Today, false)] {
         let (authority, folder) = (Authority::default(), TempDir::new().unwrap());
         let (origin, client) = server_and_client(system, &authority, is_curl_there);
@@ -70,7 +70,7 @@ fn repositories_are_tried_under_the_name_of_their_package_manager() {
 }
 
 #[test]
-fn a_node_that_does_not_trust_the_server_says_so() {
+fn untrusted_upstream_certificate_is_reported() {
     for (system, is_curl_there) in [(System::Today, true), (System::Stable, false)] {
         let (origin, client) = server_and_client(system, &Authority::default(), is_curl_there);
         let node = Node::start(&[origin.address()], "");

@@ -139,7 +139,7 @@ impl Site {
 }
 
 #[test]
-fn packagekit_on_libdnf_asks_the_node_for_the_repositories_of_this_moment() {
+fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
     let mut site = with_packagekit_on_libdnf();
     let before = site.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*");
     for _ in 0..2 {
@@ -170,7 +170,7 @@ fn packagekit_on_libdnf_asks_the_node_for_the_repositories_of_this_moment() {
 
 /// GNOME Software upgrades the system so. The releases are called as the servers' folders.
 #[test]
-fn packagekit_gets_the_release_that_it_asks_for_and_keeps_its_lists_of_mirrors() {
+fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
     let mut site = with_packagekit_on_libdnf();
     for release in ["one", "two"] {
         let mirrors = format!("{}\n{}\n", site.origin.url(&format!("/{release}")), site.origin.url("/gone"));
@@ -215,7 +215,7 @@ fn packagekit_gets_the_release_that_it_asks_for_and_keeps_its_lists_of_mirrors()
 }
 
 #[test]
-fn what_packagekit_switches_reaches_the_file_and_nothing_else_does() {
+fn only_packagekit_toggles_are_written_to_the_repository_file() {
     let site = with_packagekit_on_libdnf();
     let mut expected = site.read(LAB_REPO);
     site.client.shell(&format!("chmod 640 {LAB_REPO}"));
@@ -238,7 +238,7 @@ fn what_packagekit_switches_reaches_the_file_and_nothing_else_does() {
 }
 
 #[test]
-fn packagekit_does_not_miss_our_program() {
+fn packagekit_works_when_the_imirror_program_is_missing() {
     let site = with_packagekit_on_libdnf();
     assert!(!site.refreshes_past("one", "one"));
     site.client.shell(
@@ -249,7 +249,7 @@ fn packagekit_does_not_miss_our_program() {
 
 /// A service does not start at all with a file that systemd cannot bind.
 #[test]
-fn a_service_that_can_get_no_copy_is_named_and_left_alone() {
+fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
     let refuses = ("/etc/systemd/system/run-.service.d/no.conf", "[Service]\nBindPaths=/nowhere\n");
     let settings = ("/etc/pacman.conf", "[lab]\nServer = BASE/one\n");
     let site = Site::new(System::Stable, &[PACKAGEKIT, ALPM, settings, refuses]);
@@ -269,7 +269,7 @@ const MAKECACHE: (&str, &str) =
     ("/usr/lib/systemd/system/dnf5-makecache.service", "[Service]\nType=oneshot\nExecStart=/usr/bin/dnf5 makecache\n");
 
 #[test]
-fn dnf5_and_its_services_ask_the_node_without_the_plugin() {
+fn dnf5_and_its_services_use_the_node_without_the_plugin() {
     let repository = (LAB_REPO, "[lab]\nname=lab\nbaseurl=BASE/one\n");
     let mut site = Site::new(System::Today, &[repository, MAKECACHE, ("/etc/dnf/vars/releasever", "1\n")]);
     site.client.shell(REMOVE_PLUGIN);
@@ -291,7 +291,7 @@ fn dnf5_and_its_services_ask_the_node_without_the_plugin() {
 }
 
 #[test]
-fn the_plugin_is_installed_by_the_node_and_makes_the_rest_needless() {
+fn plugin_is_installed_through_the_node_and_replaces_the_workarounds() {
     const SPEC: &str = "Name: libdnf5-plugin-actions\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nAutoReqProv: no\n\
         %define __os_install_post %{nil}\n%define _build_id_links none\n%description\ntest\n\
         %install\ncd %{system}; mkdir -p %{buildroot}; cp --parents usr/lib/*/libdnf5/plugins/actions.so etc/dnf/libdnf5-plugins/actions.conf %{buildroot}\n\
@@ -325,7 +325,7 @@ fn the_plugin_is_installed_by_the_node_and_makes_the_rest_needless() {
 // --- PackageKit on libzypp
 
 #[test]
-fn packagekit_on_libzypp_asks_the_node_and_changes_the_real_files() {
+fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
     const REPO: &str = "/etc/zypp/repos.d/lab.repo";
     for system in System::BOTH {
         let backend = ("/usr/lib64/packagekit-backend/libpk_backend_zypp.so", "");
@@ -356,7 +356,7 @@ const ALPM: (&str, &str) = ("/etc/PackageKit/alpm.d/pacman.conf", "");
 
 /// At each start, though what systemd binds for a service is bound for all that its unit runs.
 #[test]
-fn packagekit_sees_todays_settings_of_pacman_with_the_node() {
+fn packagekit_uses_the_node_with_current_pacman_settings() {
     let settings =
         ("/etc/pacman.conf", "[options]\nArchitecture = auto\nSigLevel = Required\n[lab]\nServer = BASE/one\n");
     let site = Site::new(System::Stable, &[PACKAGEKIT, ALPM, settings]);
@@ -372,7 +372,7 @@ fn packagekit_sees_todays_settings_of_pacman_with_the_node() {
 }
 
 #[test]
-fn pamac_asks_the_node_and_may_write_its_settings() {
+fn pamac_uses_the_node_and_can_write_its_settings() {
     const LIST: &str = "/etc/pacman.d/mirrorlist";
     let site = Site::new(
         System::Today,

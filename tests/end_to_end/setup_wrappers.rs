@@ -139,7 +139,7 @@ fn zypper_downloads(client: &Machine, options: &str) -> String {
 }
 
 #[test]
-fn zypper_fetches_by_the_node_and_goes_on_when_that_dies() {
+fn zypper_uses_the_node_and_falls_back_when_it_dies() {
     for system in System::BOTH {
         let lab = Lab::of(system, signed_rpm_repository);
         let (client, said) = lab.client("zypper", &[ZYPPER_REPO]);
@@ -158,7 +158,7 @@ fn zypper_fetches_by_the_node_and_goes_on_when_that_dies() {
 }
 
 #[test]
-fn zypper_leaves_to_https_what_nothing_else_protects() {
+fn zypper_keeps_https_for_unsigned_content() {
     for system in System::BOTH {
         let lab = Lab::of(system, signed_rpm_repository);
         let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
@@ -176,7 +176,7 @@ fn zypper_leaves_to_https_what_nothing_else_protects() {
 }
 
 #[test]
-fn zypper_asks_its_own_server_where_it_has_saved_a_password() {
+fn zypper_bypasses_the_cache_when_it_has_a_saved_password() {
     let lab = Lab::new(signed_rpm_repository);
     let saved = ("/etc/zypp/credentials.cat", "[BASE]\nusername = me\npassword = secret\n");
     let (client, said) = lab.client("zypper", &[ZYPPER_REPO, saved]);
@@ -186,7 +186,7 @@ fn zypper_asks_its_own_server_where_it_has_saved_a_password() {
 }
 
 #[test]
-fn zypper_works_as_without_our_program() {
+fn zypper_behaves_as_it_does_without_the_wrapper() {
     let lab = Lab::new(signed_rpm_repository);
     let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
     let before = client.sh("find /etc/zypp -type f | sort | xargs sha256sum");
@@ -204,7 +204,7 @@ fn zypper_works_as_without_our_program() {
 
 /// Images are made so, and transactional-update has zypper change a snapshot of the system.
 #[test]
-fn zypper_asks_the_node_for_another_root_and_leaves_nothing_there() {
+fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
     let lab = Lab::new(signed_rpm_repository);
     let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
     client.sh("mkdir -p /tmp/snapshot/etc; cp -r /etc/zypp /tmp/snapshot/etc");
@@ -226,7 +226,7 @@ fn zypper_asks_the_node_for_another_root_and_leaves_nothing_there() {
 
 /// libzypp reads itself which proxy people have written by hand; that may be a node, and off.
 #[test]
-fn zypper_goes_on_without_a_node_that_is_its_proxy() {
+fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
     let lab = Lab::new(signed_rpm_repository);
     let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
     let copied = format!("{ZYPPER} refresh >/dev/null; cat /run/imirror-client/zypper.*/repos.d/lab.repo");
@@ -279,7 +279,7 @@ pub(super) fn package_that_adds_others(tree: &Path) -> PathBuf {
 }
 
 #[test]
-fn what_a_package_adds_to_zyppers_settings_stays() {
+fn zypper_settings_added_by_a_package_are_kept() {
     for system in System::BOTH {
         let lab = Lab::of(system, |tree| {
             let package = package_that_adds_others(tree);
@@ -307,7 +307,7 @@ fn zypper_refreshes_a_service_when_told_to() {
 
 /// libzypp takes whatever is at a URL that it does not know for a folder of packages, and is content with an empty one.
 #[test]
-fn zypper_says_that_a_repository_is_gone() {
+fn zypper_reports_a_missing_repository() {
     let lab = Lab::new(signed_rpm_repository);
     let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
     client.sh("sed -i 's,^baseurl=.*,&/gone,' /etc/zypp/repos.d/lab.repo");
@@ -343,7 +343,7 @@ fn pacman_client(lab: &Lab, settings: (&str, &str)) -> (Machine, String) {
 }
 
 #[test]
-fn pacman_fetches_by_the_node_and_goes_on_when_that_dies() {
+fn pacman_uses_the_node_and_falls_back_when_it_dies() {
     for system in System::BOTH {
         let lab = Lab::of(system, signed_pacman_repository);
         let (client, said) = pacman_client(&lab, PACMAN_SETTINGS);
@@ -365,7 +365,7 @@ fn pacman_fetches_by_the_node_and_goes_on_when_that_dies() {
 }
 
 #[test]
-fn pacman_leaves_to_https_what_nothing_else_protects() {
+fn pacman_keeps_https_for_unsigned_content() {
     for system in System::BOTH {
         let lab = Lab::of(system, signed_pacman_repository);
         for (number, level) in ["Never", "Optional TrustAll", "Optional"].into_iter().enumerate() {
@@ -379,7 +379,7 @@ fn pacman_leaves_to_https_what_nothing_else_protects() {
 }
 
 #[test]
-fn what_pacman_prints_and_reads_is_as_without_our_program() {
+fn wrapper_leaves_pacman_input_and_output_unchanged() {
     let lab = Lab::new(signed_pacman_repository);
     let (client, _) = pacman_client(&lab, PACMAN_SETTINGS);
     client.sh("pacman -Sy");
@@ -395,7 +395,7 @@ fn what_pacman_prints_and_reads_is_as_without_our_program() {
 }
 
 #[test]
-fn nothing_private_is_asked_for_at_a_node() {
+fn private_urls_are_never_sent_to_a_node() {
     let lab = Lab::new(signed_pacman_repository);
     let examples = include_str!("../../node/src/server/setup/private_urls.txt");
     let mut settings = "[options]\nArchitecture = auto\nSigLevel = Required\n".to_owned();
@@ -472,7 +472,7 @@ fn apk_client(lab: &Lab) -> (Machine, String) {
 }
 
 #[test]
-fn apk_finds_by_itself_what_came_by_the_node() {
+fn apk_finds_files_downloaded_through_the_node() {
     let lab = Lab::new(apk_repository);
     let (client, said) = apk_client(&lab);
     assert!(said.contains("apk: cached by") && said.contains("/v3.20/main"), "{said}");
@@ -488,7 +488,7 @@ fn apk_finds_by_itself_what_came_by_the_node() {
 }
 
 #[test]
-fn apk_goes_on_without_a_node_that_dies_and_installs_nothing_twice() {
+fn apk_falls_back_when_the_node_dies_and_installs_nothing_twice() {
     let lab = Lab::new(apk_repository);
     let (client, _) = apk_client(&lab);
     client.sh("apk update");
@@ -501,7 +501,7 @@ fn apk_goes_on_without_a_node_that_dies_and_installs_nothing_twice() {
 }
 
 #[test]
-fn apk_fetches_by_itself_what_the_node_is_refused() {
+fn apk_falls_back_when_upstream_refuses_the_node() {
     let lab = Lab::new(apk_repository);
     let (client, _) = apk_client(&lab);
     let path = "/v3.20/main/x86_64/second-1.0-r0.apk";
@@ -525,7 +525,7 @@ fn apk_keeps_its_exit_status_and_its_signals() {
 
 /// A node that takes connections and says nothing costs a run one wait, whatever there is to fetch.
 #[test]
-fn a_silent_node_is_asked_once_a_run() {
+fn unresponsive_node_is_tried_once_per_run() {
     let lab = Lab::new(apk_repository);
     let (client, _) = apk_client(&lab);
     let silent = SilentNode::named_to(&client);

@@ -56,7 +56,7 @@ fn times_asked(origin: &Origin, node: &Node, path: &str, times: usize) -> usize 
 }
 
 #[test]
-fn what_is_fresh_is_not_asked_for_again() {
+fn fresh_response_is_not_requested_again() {
     let (origin, mut node) = pair();
     origin.put(PAGE, page("page", FRESH).saying("X-Any: 1").saying("Age: 7"));
     let url = origin.url(PAGE);
@@ -83,7 +83,7 @@ fn what_is_fresh_is_not_asked_for_again() {
 }
 
 #[test]
-fn what_may_not_be_stored_is_not() {
+fn uncacheable_response_is_not_stored() {
     let (origin, node) = pair();
     let lines = [
         "Cache-Control: no-store, max-age=600",
@@ -121,7 +121,7 @@ fn what_may_not_be_stored_is_not() {
 }
 
 #[test]
-fn statuses_are_stored_with_their_fields() {
+fn statuses_are_stored_with_their_headers() {
     let (origin, node) = pair();
     origin.put("/moved", page("", FRESH).with_status(301).saying("Location: /elsewhere"));
     origin.put("/gone", page("gone", FRESH).with_status(404));
@@ -141,7 +141,7 @@ fn statuses_are_stored_with_their_fields() {
 }
 
 #[test]
-fn the_stale_is_validated_and_a_304_brings_its_head_up_to_date() {
+fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
     let (origin, node) = pair();
     origin.put(PAGE, page("page", STALE).saying("X-Any: 1"));
     let url = origin.url(PAGE);
@@ -165,7 +165,7 @@ fn the_stale_is_validated_and_a_304_brings_its_head_up_to_date() {
 }
 
 #[test]
-fn a_304_is_stored_only_if_it_may_be_for_all() {
+fn a_304_is_stored_only_if_it_can_be_shared() {
     let (origin, node) = pair();
     for (i, control) in ["private, max-age=600", "no-store, max-age=600"].iter().enumerate() {
         let path = format!("/{i}.html");
@@ -199,7 +199,7 @@ fn a_304_is_stored_only_if_it_may_be_for_all() {
 }
 
 #[test]
-fn variants_are_told_apart_and_bounded() {
+fn variants_are_distinguished_and_bounded() {
     let (origin, node) = pair();
     let url = origin.url(PAGE);
     let get = |coding: &str, language: &str| {
@@ -244,7 +244,7 @@ fn variants_are_told_apart_and_bounded() {
 }
 
 #[test]
-fn conditions_and_ranges_are_answered_from_the_store() {
+fn conditional_and_range_requests_are_served_from_the_cache() {
     let (origin, node) = pair();
     let body = content(1, 300_000);
     origin.put(PAGE, Page::new(body.clone()).saying(FRESH));
@@ -278,7 +278,7 @@ fn conditions_and_ranges_are_answered_from_the_store() {
 }
 
 #[test]
-fn a_condition_holds_also_for_what_cannot_be_shared() {
+fn preconditions_apply_to_unshareable_responses() {
     let (origin, node) = pair();
     origin.put(PAGE, page("page", STALE));
     let url = origin.url(PAGE);
@@ -289,7 +289,7 @@ fn a_condition_holds_also_for_what_cannot_be_shared() {
 }
 
 #[test]
-fn a_head_that_contradicts_what_is_stored_makes_it_useless() {
+fn contradicting_head_response_invalidates_the_cached_copy() {
     let (origin, node) = pair();
     origin.put(PAGE, page("page", "Cache-Control: max-age=60, stale-if-error=600\r\nAge: 100"));
     let url = origin.url(PAGE);
@@ -301,7 +301,7 @@ fn a_head_that_contradicts_what_is_stored_makes_it_useless() {
 }
 
 #[test]
-fn what_changes_something_takes_it_out_of_the_store() {
+fn unsafe_method_invalidates_the_cached_copy() {
     let (origin, node) = pair();
     let paths = ["/form", "/list", "/list-of-all", "/kept"];
     for path in paths {
@@ -328,7 +328,7 @@ fn what_changes_something_takes_it_out_of_the_store() {
 }
 
 #[test]
-fn a_package_that_is_changed_through_the_node_is_asked_for_again() {
+fn package_changed_through_the_node_is_requested_again() {
     for settings in ["", RFC9111] {
         let origin = Origin::start();
         let node = Node::start(&[origin.address()], settings);
@@ -344,7 +344,7 @@ fn a_package_that_is_changed_through_the_node_is_asked_for_again() {
 }
 
 #[test]
-fn what_is_overtaken_by_a_change_is_not_stored() {
+fn response_overtaken_by_a_change_is_not_stored() {
     let (old, new) = (content(1, 200_000), content(2, 200_000));
     for trouble in [Trouble::StallAt(100_000), Trouble::Mute] {
         let (origin, node) = pair();
@@ -368,7 +368,7 @@ fn what_is_overtaken_by_a_change_is_not_stored() {
 }
 
 #[test]
-fn trouble_upstream_and_what_may_be_stale() {
+fn upstream_error_serves_stale_content_only_where_permitted() {
     let (origin, node) = pair();
     let path = |name: &str| format!("/{name}.html");
     let pages = [
@@ -396,7 +396,7 @@ fn trouble_upstream_and_what_may_be_stale() {
 }
 
 #[test]
-fn validated_behind_the_clients_back() {
+fn stale_while_revalidate_revalidates_in_the_background() {
     let (origin, node) = pair();
     for len in [3, 3_000_000] {
         let (old, new) = (content(1, len), content(2, len));
@@ -416,7 +416,7 @@ fn validated_behind_the_clients_back() {
 }
 
 #[test]
-fn only_if_cached() {
+fn only_if_cached_never_contacts_upstream() {
     let (origin, node) = pair();
     origin.put(PAGE, page("page", FRESH));
     let url = origin.url(PAGE);
@@ -429,7 +429,7 @@ fn only_if_cached() {
 }
 
 #[test]
-fn fields_of_one_connection_go_no_further() {
+fn hop_by_hop_headers_are_not_forwarded() {
     let (origin, node) = pair();
     origin.put(
         PAGE,
@@ -471,7 +471,7 @@ fn credentials_are_not_shared() {
 }
 
 #[test]
-fn fields_that_no_key_tells_poison_nothing() {
+fn unkeyed_headers_cannot_poison_the_cache() {
     let (origin, node) = pair();
     origin.put(PAGE, page("made for evil.example.org", FRESH));
     let url = origin.url(PAGE);
@@ -484,7 +484,7 @@ fn fields_that_no_key_tells_poison_nothing() {
 }
 
 #[test]
-fn fields_of_a_tool_are_no_obstacle() {
+fn tool_specific_headers_do_not_prevent_caching() {
     let (origin, node) = pair();
     let url = origin.url(PAGE);
     let get = |command: &str| node.get_with(&url, &[&format!("Npm-Command: {command}")]);
@@ -503,7 +503,7 @@ fn fields_of_a_tool_are_no_obstacle() {
 }
 
 #[test]
-fn many_who_ask_in_the_same_moment_are_one_to_the_origin() {
+fn concurrent_clients_share_one_origin_request() {
     let (origin, node) = pair();
     let body = content(1, 3_000_000);
     origin.put("/a.iso", Page::new(body.clone()).saying(FRESH).with(Trouble::StallAt(1_000_000)));
@@ -521,7 +521,7 @@ fn many_who_ask_in_the_same_moment_are_one_to_the_origin() {
 }
 
 #[test]
-fn the_head_of_a_miss_and_a_validation_are_waited_for_together() {
+fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
     for (before, outcome) in [(None, "collapsed"), (Some(STALE), "fwd-status=304")] {
         let (origin, node) = pair();
         let url = origin.url(PAGE);
@@ -545,7 +545,7 @@ fn the_head_of_a_miss_and_a_validation_are_waited_for_together() {
 }
 
 #[test]
-fn nobody_waits_for_what_cannot_be_shared() {
+fn clients_do_not_wait_for_an_unshareable_response() {
     let (origin, node) = pair();
     let private = "Cache-Control: private";
     for trouble in [Trouble::StallAt(2), Trouble::Mute] {
@@ -565,7 +565,7 @@ fn nobody_waits_for_what_cannot_be_shared() {
 }
 
 #[test]
-fn what_broke_off_is_continued_as_it_was_asked_for() {
+fn interrupted_download_resumes_with_the_original_request() {
     let (origin, mut node) = pair();
     let body = content(1, 30_000_000);
     let page = Page::new(body.clone()).saying(FRESH).saying("Vary: Accept-Language");
@@ -601,7 +601,7 @@ fn what_broke_off_is_continued_as_it_was_asked_for() {
 }
 
 #[test]
-fn what_rots_on_the_disk_is_never_sent() {
+fn content_corrupted_on_disk_is_never_served() {
     let (origin, mut node) = pair();
     let body = content(1, 2_000_000);
     origin.put("/a.iso", Page::new(body.clone()).saying(FRESH));

@@ -48,7 +48,7 @@ fn get(node: &Node, origin: &Origin, path: &str) -> Answer {
 }
 
 #[test]
-fn a_root_within_its_signature() {
+fn inline_signed_metadata_is_served_only_if_it_verifies() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
     let signed = |day: u8, key: &Key| key.clear_sign(&release(day));
     put(&origin, IN_RELEASE, 1, signed(1, &stranger));
@@ -76,7 +76,7 @@ fn a_root_within_its_signature() {
 
 /// Debian 13 has `sqv` only, others have `gpgv`; neither may need more than the version of years ago understood.
 #[test]
-fn either_program_checks_them_and_doctor_says_when_neither_can() {
+fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
     let tools = tempfile::tempdir().unwrap();
     let install = |program: &str| {
@@ -129,7 +129,7 @@ fn one_known_key_of_several_is_enough() {
 }
 
 #[test]
-fn a_root_with_its_signature_beside_it() {
+fn metadata_is_verified_against_its_detached_signature() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
     let armoured = key.public_armoured();
     for (path, suffix) in [(RELEASE, ".gpg"), (REPOMD, ".asc")] {
@@ -164,7 +164,7 @@ fn a_root_with_its_signature_beside_it() {
 }
 
 #[test]
-fn a_client_gets_the_signature_of_the_root_that_it_has() {
+fn client_gets_the_signature_that_matches_its_metadata() {
     let (key, origin) = (Key::new(), Origin::start());
     let list = "<metadata packages=\"0\"></metadata>".to_owned();
     let root = |day: u8| {
@@ -197,7 +197,7 @@ fn a_client_gets_the_signature_of_the_root_that_it_has() {
 }
 
 #[test]
-fn a_signature_that_is_published_after_its_root_is_fetched() {
+fn signature_published_after_its_metadata_is_fetched() {
     let origin = Origin::start();
     let beside = format!("{RELEASE}.gpg");
     let publish = |day: u8| {
@@ -229,7 +229,7 @@ fn a_signature_that_is_published_after_its_root_is_fetched() {
 }
 
 #[test]
-fn a_keyring_that_is_not_there_is_said() {
+fn missing_keyring_is_reported() {
     let origin = Origin::start();
     put(&origin, IN_RELEASE, 1, "x");
     let node = node(&origin, Path::new("/nonexistent/keys.gpg"));
@@ -245,7 +245,7 @@ fn a_keyring_that_is_not_there_is_said() {
 }
 
 #[test]
-fn half_a_signature_is_nobody_elses() {
+fn partial_signature_is_not_served_to_other_clients() {
     let origin = Origin::start();
     let beside = format!("{RELEASE}.gpg");
     put(&origin, RELEASE, 1, release(1));

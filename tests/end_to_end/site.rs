@@ -114,7 +114,7 @@ fn nodes_with_one_token_find_each_other_and_again_after_a_kill() {
 }
 
 #[test]
-fn a_foreign_token_is_kept_out() {
+fn node_with_a_foreign_token_is_rejected() {
     let origin = Origin::start();
     let site = site(2, &origin);
     let mut stranger = Node::new(free_port(), &[], "")
@@ -135,7 +135,7 @@ fn a_foreign_token_is_kept_out() {
 }
 
 #[test]
-fn a_machine_joins_by_one_line() {
+fn machine_joins_with_one_command() {
     let origin = Origin::start();
     let mut first = Node::new(free_port(), &[], "").with_variable("IMIRROR_NAME", "lab1");
     first.run();
@@ -159,7 +159,7 @@ fn status_of(mut command: Command) -> i32 {
 }
 
 #[test]
-fn a_package_of_one_node_costs_no_upstream_byte_at_another() {
+fn package_cached_on_a_peer_causes_no_upstream_download() {
     let origin = Origin::start();
     let site = site(3, &origin);
     // More than one group, and of no whole number of them.
@@ -184,7 +184,7 @@ fn a_package_of_one_node_costs_no_upstream_byte_at_another() {
 }
 
 #[test]
-fn who_asks_in_the_same_moment_anywhere_shares_one_fetch() {
+fn concurrent_requests_across_the_site_share_one_fetch() {
     let origin = Origin::start();
     let site = site(4, &origin);
     let body = content(1, 5_000_000);
@@ -201,7 +201,7 @@ fn who_asks_in_the_same_moment_anywhere_shares_one_fetch() {
 }
 
 #[test]
-fn the_node_that_fetches_dies_and_another_goes_on() {
+fn another_node_takes_over_when_the_fetching_node_dies() {
     let origin = Origin::start();
     let mut site = site(3, &origin);
     let body = content(1, 5_000_000);
@@ -247,7 +247,7 @@ fn a_node_that_dies_or_freezes_while_it_sends_is_replaced() {
 }
 
 #[test]
-fn metadata_of_a_peer_is_confirmed_before_it_is_served() {
+fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
     let origin = Origin::start();
     let site = site(2, &origin);
     origin.put(REPOMD, Page::new(b"<repomd>1</repomd>".to_vec()));
@@ -266,7 +266,7 @@ fn metadata_of_a_peer_is_confirmed_before_it_is_served() {
 }
 
 #[test]
-fn what_nobody_has_is_refused_as_by_one_node() {
+fn site_wide_miss_fails_as_on_a_single_node() {
     let origin = Origin::start();
     let site = site(2, &origin);
     let url = origin.url("/Packages/none-1-1.x86_64.rpm");
@@ -277,7 +277,7 @@ fn what_nobody_has_is_refused_as_by_one_node() {
 }
 
 #[test]
-fn what_is_popular_gets_a_second_copy_and_upstream_is_not_asked_for_it() {
+fn popular_object_is_replicated_without_an_upstream_request() {
     let origin = Origin::start();
     let site = site(3, &origin);
     let body = content(1, 500_000);
@@ -374,7 +374,7 @@ fn together_two_nodes_hold_more_than_one() {
 }
 
 #[test]
-fn the_head_of_what_a_peer_has_moves_no_content() {
+fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     let origin = Origin::start();
     let site = site(2, &origin);
     let body = content(1, 3_000_000);
@@ -411,7 +411,7 @@ fn purge(node: &Node, arguments: &[&str]) -> serde_json::Value {
 }
 
 #[test]
-fn what_is_purged_is_forgotten_at_all_nodes_and_by_one_that_was_away() {
+fn purge_reaches_all_nodes_including_one_that_was_down() {
     let origin = Origin::start();
     let mut site = site(3, &origin);
     let other = "/Packages/b-1-1.x86_64.rpm";
@@ -455,7 +455,7 @@ fn what_is_purged_is_forgotten_at_all_nodes_and_by_one_that_was_away() {
 }
 
 #[test]
-fn what_is_gone_upstream_is_removed_at_every_node() {
+fn file_removed_upstream_is_removed_from_every_node() {
     let origin = Origin::start();
     let mut site = site(3, &origin);
     origin.put(REPOMD, Page::new(b"<repomd>1</repomd>".to_vec()));
@@ -481,7 +481,7 @@ fn what_is_gone_upstream_is_removed_at_every_node() {
 }
 
 #[test]
-fn what_lands_while_a_node_drains_is_handed_over_too() {
+fn object_cached_during_a_drain_is_handed_over_too() {
     let origin = Origin::start();
     let mut site = site(3, &origin);
     let body = |n| content(n, 400_000 + n as usize);

@@ -48,7 +48,7 @@ impl Client {
 }
 
 #[test]
-fn who_has_a_root_gets_the_list_that_it_names() {
+fn client_gets_the_index_that_matches_its_metadata() {
     let origin = Origin::start();
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
@@ -71,7 +71,7 @@ fn who_has_a_root_gets_the_list_that_it_names() {
 }
 
 #[test]
-fn what_one_client_got_is_no_short_cut_for_another() {
+fn response_for_one_client_is_not_a_fast_path_for_another() {
     let origin = Origin::start();
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
@@ -99,7 +99,7 @@ fn what_one_client_got_is_no_short_cut_for_another() {
 }
 
 #[test]
-fn a_generation_that_is_not_whole_is_not_handed_out() {
+fn incomplete_generation_is_not_served() {
     let origin = Origin::start();
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
@@ -124,7 +124,7 @@ fn a_generation_that_is_not_whole_is_not_handed_out() {
 }
 
 #[test]
-fn a_root_is_not_handed_out_before_it_is_known_what_it_names() {
+fn top_level_metadata_is_not_served_before_it_is_parsed() {
     let (origin, other) = (Origin::start(), Origin::start());
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     for origin in [&origin, &other] {
@@ -159,7 +159,7 @@ fn client_of_second(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
 }
 
 #[test]
-fn what_a_client_hears_to_be_current_is_what_it_has() {
+fn client_is_tracked_on_the_generation_that_it_revalidated() {
     let origin = Origin::start();
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
@@ -181,7 +181,7 @@ fn what_a_client_hears_to_be_current_is_what_it_has() {
 }
 
 #[test]
-fn a_root_that_a_peer_has_comes_with_what_it_names() {
+fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
     let origin = Origin::start();
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
@@ -202,7 +202,7 @@ fn a_root_that_a_peer_has_comes_with_what_it_names() {
 }
 
 #[test]
-fn a_lagging_mirror_does_not_take_a_repository_back() {
+fn lagging_mirror_does_not_roll_back_a_repository() {
     let (current, lagging) = (Origin::start(), Origin::start());
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&current, 2, &[("hello", &second)]);
@@ -313,7 +313,7 @@ fn list_of(component: &str) -> String {
 }
 
 #[test]
-fn slow_parts_of_a_generation_are_asked_for_at_the_same_time() {
+fn slow_parts_of_a_generation_are_requested_concurrently() {
     let origin = Origin::start();
     let components = ["main", "contrib", "extra"];
     let lists = components.map(list_of);
@@ -336,7 +336,7 @@ fn slow_parts_of_a_generation_are_asked_for_at_the_same_time() {
 }
 
 #[test]
-fn an_index_that_one_client_wanted_once_is_not_brought_along() {
+fn index_requested_only_once_is_not_prefetched() {
     let origin = Origin::start();
     let contents = "/d/dists/stable/main/Contents-amd64";
     let publish = |day: u8, trouble: Trouble| {
@@ -363,7 +363,7 @@ fn an_index_that_one_client_wanted_once_is_not_brought_along() {
 }
 
 #[test]
-fn a_list_that_nobody_has_wanted_lately_is_fetched_no_more_and_holds_nothing_up() {
+fn unused_index_is_no_longer_fetched_and_delays_nothing() {
     let origin = Origin::start();
     let publish = |day: u8, extra: Trouble| publish_lists(&origin, day, &[("main", Trouble::None), ("extra", extra)]);
     let node = Node::start(&[origin.address()], "");

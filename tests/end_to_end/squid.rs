@@ -118,7 +118,7 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
 }
 
 #[test]
-fn packages_may_be_told_by_their_hosts() {
+fn packages_can_be_selected_by_host() {
     let (one, two) = (Origin::start(), Origin::start());
     let nodes = site_on(&addresses(1), &[one.address(), two.address()], |_| String::new());
     let refused = nodes[0].command(&["squid-config", "--match", "hosts"]).output().unwrap();
@@ -187,7 +187,7 @@ impl Drop for Prefetcher {
 }
 
 #[test]
-fn helpers_answer_every_line_at_once_and_nothing_changes_without_a_node() {
+fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     let origin = Origin::start();
     let mut node = site(1, &origin).pop().unwrap();
     publish(&origin, 1, &[("hello", b"hello")]);
@@ -245,7 +245,7 @@ fn node_is_forgotten(helper: &mut Prefetcher, url: &str) {
 }
 
 #[test]
-fn packages_are_rewritten_to_the_node_as_long_as_it_lives() {
+fn packages_are_rewritten_to_the_node_while_it_is_up() {
     let origin = Origin::start();
     let mut node = site(1, &origin).pop().unwrap();
     let mut squid = Squid::new();
@@ -296,7 +296,7 @@ fn packages_are_rewritten_to_the_node_as_long_as_it_lives() {
 }
 
 #[test]
-fn a_squid_that_blocks_packages_is_named_with_what_to_ask_for() {
+fn squid_that_blocks_packages_is_reported_with_a_remedy() {
     let (origin, mut squid) = (Origin::start(), Squid::new());
     let body = put(&origin, 1);
     let html = b"<!DOCTYPE html><html><body>No packages in working hours</body></html>";
@@ -416,7 +416,7 @@ impl Drop for Watching {
 }
 
 #[test]
-fn the_file_is_kept_up_to_date_and_squid_reads_it() {
+fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     let origin = Origin::start();
     let mut site = site(2, &origin);
     let mut squid = Squid::new();
@@ -460,7 +460,7 @@ fn the_file_is_kept_up_to_date_and_squid_reads_it() {
 
 /// Squid understands the settings that have no test of their own.
 #[test]
-fn squid_understands_all_that_is_deployed() {
+fn squid_accepts_all_shipped_configuration_files() {
     for name in
         ["nodes-as-parents.conf", "nodes-as-siblings.conf", "squid-as-parent.conf", "rewrite.conf", "store-id.conf"]
     {

@@ -91,7 +91,7 @@ fn nodes(origin: &Origin) -> Vec<Node> {
 }
 
 #[test]
-fn what_squid_is_relieved_of() {
+fn node_reduces_the_load_on_squid() {
     let origin = Origin::start();
     (0..PACKAGES).for_each(|number| origin.put(&path(number), Page::new(content(number, BYTES))));
     let all = BYTES * usize::try_from(PACKAGES).unwrap();

@@ -50,7 +50,7 @@ fn damage_under_a_stopped_or_running_node_is_healed() {
 }
 
 #[test]
-fn a_lost_index_is_rebuilt_from_the_folder() {
+fn lost_index_is_rebuilt_from_the_directory() {
     let (origin, mut node) = pair();
     for i in 0..20 {
         origin.put(&format!("/p{i}_1.deb"), Page::new(content(i, 10_000)));
@@ -116,7 +116,7 @@ fn fifty_kills_at_random_points_leave_nothing_corrupt() {
 }
 
 #[test]
-fn the_limit_is_kept() {
+fn cache_stays_within_its_size_limit() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let config = node.dir().join("imirror.toml");
@@ -136,7 +136,7 @@ fn the_limit_is_kept() {
 }
 
 #[test]
-fn two_nodes_never_share_a_folder_and_wrong_settings_are_named() {
+fn shared_directory_and_invalid_settings_are_refused() {
     let (_origin, node) = pair();
     let second = node.command(&["run"]).env("IMIRROR_LISTEN", "127.0.0.1:0").output().unwrap();
     let text = String::from_utf8(second.stderr).unwrap();
@@ -169,7 +169,7 @@ fn two_nodes_never_share_a_folder_and_wrong_settings_are_named() {
 }
 
 #[test]
-fn root_is_told_that_the_folder_belongs_to_the_service() {
+fn root_is_warned_that_the_directory_belongs_to_the_service() {
     let (_origin, mut node) = pair();
     node.stop();
     std::os::unix::fs::chown(node.dir().join("cache"), Some(12345), None).unwrap();

@@ -150,7 +150,7 @@ fn every_file_is_part_of_the_program() {
 }
 
 #[test]
-fn what_the_architecture_names_is_there() {
+fn items_named_in_the_architecture_document_exist() {
     let text = read("ARCHITECTURE.md");
     let mut files = rust("node/src");
     files.extend(rust("protocol/src"));
@@ -214,7 +214,7 @@ fn the_text_names_no_registry_and_no_machine() {
 
 /// The number of a rule means nothing to whoever has only this repository: a comment gives the reason itself.
 #[test]
-fn comments_give_reasons_and_no_numbers_of_rules() {
+fn comments_contain_no_rule_numbers() {
     let is_number = |word: &str| {
         let digits = word.strip_prefix('R').unwrap_or_default().trim_end_matches(|c: char| c.is_ascii_lowercase());
         !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())
@@ -231,7 +231,7 @@ fn comments_give_reasons_and_no_numbers_of_rules() {
 }
 
 #[test]
-fn nothing_panics_on_purpose() {
+fn production_code_has_no_explicit_panics() {
     let mut findings = Findings::default();
     for (path, text) in rust("node/src") {
         for (i, line) in code(&path, &text) {
@@ -265,7 +265,7 @@ fn blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn the_documents_tell_the_truth() {
+fn documented_commands_and_examples_are_valid() {
     let mut findings = Findings::default();
     let (mut commands, mut examples) = (0, 0);
     let folder = tempfile::tempdir().unwrap();

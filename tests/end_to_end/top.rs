@@ -6,7 +6,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::terminal::Terminal;
 
 #[test]
-fn it_is_live_and_leaves_the_terminal_as_it_was() {
+fn top_updates_live_and_restores_the_terminal() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
     let mut top = Terminal::start(&node.command(&["top"]), 80, 24);
@@ -55,7 +55,7 @@ fn it_is_live_and_leaves_the_terminal_as_it_was() {
 }
 
 #[test]
-fn a_signal_ends_it_and_leaves_the_terminal_as_it_was() {
+fn signal_ends_top_and_restores_the_terminal() {
     let node = Node::start(&[], "");
     for (signal, code) in [("-TERM", 143), ("-HUP", 129), ("-INT", 130)] {
         let mut top = Terminal::start(&node.command(&["top"]), 80, 24);
@@ -66,7 +66,7 @@ fn a_signal_ends_it_and_leaves_the_terminal_as_it_was() {
 }
 
 #[test]
-fn it_waits_for_a_node_and_has_no_colours_where_none_are_wanted() {
+fn top_waits_for_a_node_and_can_run_without_colours() {
     let mut node = Node::new(free_port(), &[], "").with_variable("NO_COLOR", "1").with_variable("LC_ALL", "C");
     let mut top = Terminal::start(&node.command(&["top"]), 80, 24);
     top.wait_for("NO RESPONSE");
@@ -79,7 +79,7 @@ fn it_waits_for_a_node_and_has_no_colours_where_none_are_wanted() {
 }
 
 #[test]
-fn it_says_why_it_draws_into_no_file() {
+fn top_explains_why_it_needs_a_terminal() {
     let node = Node::new(free_port(), &[], "");
     let ran = node.command(&["top"]).output().unwrap();
     let text = String::from_utf8(ran.stderr).unwrap();

@@ -11,7 +11,7 @@ use super::site::{alive, member};
 const SIZE: usize = 300_000;
 
 #[test]
-fn a_site_in_trouble_goes_on_serving_and_heals() {
+fn site_keeps_serving_through_faults_and_recovers() {
     let origin = Origin::start();
     let addresses = [free_port(), free_port(), free_port()];
     let node = |place: usize| member(place, &addresses, &[origin.address()], "");

@@ -44,7 +44,7 @@ fn failure(answer: Answer, status: u16) -> String {
 }
 
 #[test]
-fn an_https_upstream_is_asked_for_in_every_way_that_clients_know() {
+fn https_upstream_is_reachable_through_every_url_form() {
     let authority = Authority::default();
     let origin = Origin::start_tls(authority.server(ADDRESS, YEARS));
     let file = bundle(&[&Authority::default(), &authority]);
@@ -90,7 +90,7 @@ fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_store
 }
 
 #[test]
-fn an_authority_that_is_added_later_is_trusted_without_a_restart() {
+fn certificate_authority_added_later_is_trusted_without_a_restart() {
     let authority = Authority::default();
     let file = bundle(&[&Authority::default()]);
     let origin = Origin::start_tls(authority.server(ADDRESS, YEARS));
@@ -103,7 +103,7 @@ fn an_authority_that_is_added_later_is_trusted_without_a_restart() {
 }
 
 #[test]
-fn without_certificates_the_node_says_so_and_serves_plain_http() {
+fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("bundle.pem");
     let authority = Authority::default();
@@ -129,7 +129,7 @@ fn without_certificates_the_node_says_so_and_serves_plain_http() {
 }
 
 #[test]
-fn what_a_redirect_leads_to_is_stored_under_what_was_asked_for() {
+fn redirect_target_is_cached_under_the_requested_url() {
     let authority = Authority::default();
     let (first, second) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, YEARS)));
     let file = bundle(&[&authority]);
@@ -155,7 +155,7 @@ fn what_a_redirect_leads_to_is_stored_under_what_was_asked_for() {
 }
 
 #[test]
-fn a_redirect_to_where_the_node_must_not_go_is_for_the_client() {
+fn redirect_to_a_forbidden_address_is_passed_to_the_client() {
     let (open, inner) = (Origin::start(), Origin::start());
     let node = Node::start(&[open.address()], "");
     inner.put(DEB, Page::new(content(1, 1000)));
@@ -191,7 +191,7 @@ fn name_server(ip: [u8; 4], answers: bool) -> Arc<AtomicUsize> {
 }
 
 #[test]
-fn a_first_name_server_that_is_silent_costs_a_pause() {
+fn unresponsive_first_name_server_only_causes_a_delay() {
     on_loopback_alone(|| {
         let (silent, good) = (name_server([127, 0, 0, 2], false), name_server([127, 0, 0, 3], true));
         let (mounts, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
@@ -216,7 +216,7 @@ fn a_first_name_server_that_is_silent_costs_a_pause() {
 }
 
 #[test]
-fn squid_as_the_parent_with_a_password() {
+fn node_authenticates_to_a_parent_squid() {
     let authority = Authority::default();
     let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, YEARS)));
     let file = bundle(&[&authority]);
@@ -272,14 +272,14 @@ fn squid_refuses_a_wrong_password_and_so_does_the_node() {
 }
 
 #[test]
-fn a_parent_that_nobody_listens_for_is_named() {
+fn unreachable_parent_proxy_is_reported() {
     let node = Node::start(&[], &format!("proxy = \"http://{}\"\n", free_port()));
     let text = failure(node.get("http://repo.example.org/a_1_all.deb"), 502);
     assert!(text.contains("the parent proxy") && text.contains("refused"), "{text}");
 }
 
 #[test]
-fn a_squid_that_dies_in_the_middle_costs_a_pause() {
+fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     let origin = Origin::start();
     let mut squid = Squid::start("lab", "secret");
     let node = Node::start(&[origin.address()], &format!("proxy = \"http://lab:secret@{}\"\n", squid.address()));
@@ -318,7 +318,7 @@ fn clients_tunnels_go_through_squid_with_the_nodes_password() {
 }
 
 #[test]
-fn a_redirect_to_plain_http_is_followed_where_a_digest_is_known_and_else_handed_on() {
+fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     let authority = Authority::default();
     let (secure, plain) = (Origin::start_tls(authority.server(ADDRESS, YEARS)), Origin::start());
     let tree = tempfile::tempdir().unwrap();

@@ -40,35 +40,35 @@ enum Way {
 }
 
 #[test]
-fn forward_plain_paths() {
+fn proxy_handles_bad_input_on_plain_paths() {
     in_a_namespace(|| play(&[(Way::Forward, "")], &|place| matches!(place, Place::Everywhere | Place::Forward)));
 }
 
 /// Other files than packages are stored, too.
 #[test]
-fn forward_plain_paths_in_a_shared_cache() {
+fn shared_cache_handles_bad_input_on_plain_paths() {
     let which = |place| matches!(place, Place::Everywhere | Place::Forward);
     in_a_namespace(move || play_at("[freshness]\nother = \"rfc9111\"\n", &[(Way::Forward, "")], &which));
 }
 
 #[test]
-fn forward_package_paths() {
+fn proxy_handles_bad_input_on_package_paths() {
     in_a_namespace(|| play(&[(Way::Forward, PACKAGE)], &|place| matches!(place, Place::Everywhere | Place::Forward)));
 }
 
 #[test]
-fn mirror_plain_paths() {
+fn mirror_handles_bad_input_on_plain_paths() {
     in_a_namespace(|| play(&[(Way::Mirror, "")], &|place| matches!(place, Place::Everywhere | Place::Mirror)));
 }
 
 #[test]
-fn mirror_package_paths() {
+fn mirror_handles_bad_input_on_package_paths() {
     in_a_namespace(|| play(&[(Way::Mirror, PACKAGE)], &|place| matches!(place, Place::Everywhere | Place::Mirror)));
 }
 
 /// Each waits for the node to lose its patience, all at the same time.
 #[test]
-fn slow() {
+fn slow_input_runs_into_the_timeouts() {
     in_a_namespace(|| play(&[(Way::Forward, ""), (Way::Forward, PACKAGE)], &|place| place == Place::Slow));
 }
 

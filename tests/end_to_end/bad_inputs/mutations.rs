@@ -50,7 +50,7 @@ const DICTIONARY: [&[u8]; 24] = [
 
 /// Pieces of a request arrive when they arrive: wherever it is cut, the answer is the same.
 #[test]
-fn split_anywhere() {
+fn request_split_at_any_byte_gets_the_same_response() {
     in_a_namespace(|| {
         let (origin, mut node) = world("");
         let at = node.address();
@@ -74,7 +74,7 @@ fn split_anywhere() {
 
 /// Requests may be sent before the answers to earlier ones have come: each has its own answer, in order.
 #[test]
-fn rows_of_requests() {
+fn pipelined_requests_get_their_responses_in_order() {
     in_a_namespace(|| {
         let (origin, mut node) = world("");
         let at = node.address();
@@ -111,7 +111,7 @@ fn rows_of_requests() {
 
 /// Any input is answered, the origin sees nothing ambiguous, and the next client notices nothing.
 #[test]
-fn damaged_requests() {
+fn damaged_requests_get_a_response_and_affect_no_other_client() {
     in_a_namespace(|| {
         let (origin, mut node) = world("");
         let at = node.address();

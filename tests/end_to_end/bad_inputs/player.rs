@@ -244,7 +244,7 @@ fn chunks(data: &[u8]) -> (Vec<u8>, usize, bool) {
 }
 
 #[test]
-fn streams_are_cut_into_answers() {
+fn byte_stream_is_split_into_responses() {
     let data = b"HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 502 No\r\n\
                  Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut";
     let (found, garbage) = answers(data, false);

@@ -148,7 +148,7 @@ fn pause(over: &Receiver<()>, time: Duration) -> io::Result<()> {
 }
 
 #[test]
-fn scripts_are_read() {
+fn script_is_parsed_into_steps() {
     assert_eq!(
         parse("a<<3*b\r\n>>c<<SLEEP 0.5>>\u{ff}<<DRIP 2 1>><<FIN>>"),
         [

@@ -182,7 +182,7 @@ fn differences(scenario: &Scenario, origin: &Odd, node: &Node) -> Vec<String> {
 const GROUPS: u64 = 16;
 
 #[test]
-fn a_client_ends_up_with_what_it_gets_directly() {
+fn client_gets_the_same_result_with_and_without_the_node() {
     let origins: Vec<Odd> = (0..GROUPS).map(|_| Odd::start()).collect();
     let addresses: Vec<&str> = origins.iter().map(Odd::address).collect();
     let (node, seeds) = (&Node::start(&addresses, ""), seeds());
@@ -214,7 +214,7 @@ fn a_client_ends_up_with_what_it_gets_directly() {
 }
 
 #[test]
-fn what_counts_as_the_same() {
+fn comparison_accepts_only_equivalent_outcomes() {
     let (old, new) = (b"old".to_vec(), b"new!".to_vec());
     let known = [old.clone(), new.clone()];
     let file = |bytes: &[u8]| End::File(bytes.to_vec());

@@ -121,7 +121,7 @@ fn begin(trial: &Trial, path: &str, part: usize) -> Connection {
 }
 
 /// It is stopped while one client waits for upstream and another one takes nothing any more.
-fn a_stop_lets_clients_finish(trial: &Trial, stop: &str) {
+fn shutdown_lets_clients_finish(trial: &Trial, stop: &str) {
     let (machine, origin) = (&trial.machine, &trial.origin);
     let waits = content(3, 3_000_000);
     origin.put("/waits-1-1.noarch.rpm", Page::new(waits.clone()).with(Trouble::StallAt(1_000_000)));
@@ -141,7 +141,7 @@ fn a_stop_lets_clients_finish(trial: &Trial, stop: &str) {
 }
 
 #[test]
-fn the_container_is_built_and_lives() {
+fn container_image_builds_and_runs() {
     let [build, start, status, join, stop, remove, purge] = recipe("Container");
     let mut trial = Trial::new(debian());
     trial.program = "podman exec imirror imirror";
@@ -178,7 +178,7 @@ fn the_container_is_built_and_lives() {
     // Podman asks for it by a timer.
     machine.wait_for("it is healthy", || inspect(machine, "container")["State"]["Health"]["Status"] == "healthy");
 
-    a_stop_lets_clients_finish(&trial, &stop);
+    shutdown_lets_clients_finish(&trial, &stop);
     machine.shell(&remove);
     up();
     let after = trial.status();
@@ -190,7 +190,7 @@ fn the_container_is_built_and_lives() {
 }
 
 #[test]
-fn it_is_built_by_the_rust_that_the_source_asks_for() {
+fn container_is_built_with_the_required_rust_version() {
     let manifest = std::fs::read_to_string(source("Cargo.toml")).unwrap();
     let rust = manifest.lines().find_map(|line| line.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
     // And runs on the release that it was linked on.

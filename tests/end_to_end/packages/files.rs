@@ -23,7 +23,7 @@ fn unit_root() -> tempfile::TempDir {
 }
 
 #[test]
-fn the_units_are_sound() {
+fn systemd_units_are_valid() {
     let folder = tempfile::tempdir().unwrap();
     let bin = program();
     for unit in ["imirror.service", "imirror.socket"] {
@@ -48,7 +48,7 @@ fn the_unit_is_hardened() {
 }
 
 #[test]
-fn user_and_folders_are_made_as_the_unit_wants_them() {
+fn user_and_directories_match_the_unit() {
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(root.path().join("etc")).unwrap();
     let run_on = |tool: &mut Command, folder: &str| {
@@ -70,7 +70,7 @@ fn user_and_folders_are_made_as_the_unit_wants_them() {
 }
 
 #[test]
-fn the_configuration_sets_nothing_and_every_line_of_it_can_be_used() {
+fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
     let text = read("deploy/etc/imirror.toml");
     let is_unused = |line: &str| line.is_empty() || line.starts_with('#') || line.starts_with('[');
     assert!(text.lines().all(is_unused));
@@ -90,7 +90,7 @@ fn the_configuration_sets_nothing_and_every_line_of_it_can_be_used() {
 }
 
 #[test]
-fn nothing_stands_in_the_recipes_that_no_test_runs() {
+fn recipes_contain_only_tested_commands() {
     // Those of each heading are counted where they are run.
     let headings: Vec<String> =
         recipes().into_iter().filter(|(_, commands)| !commands.is_empty()).map(|(heading, _)| heading).collect();
@@ -112,7 +112,7 @@ fn nothing_stands_in_the_recipes_that_no_test_runs() {
 }
 
 #[test]
-fn a_package_is_refused_that_would_be_none() {
+fn invalid_package_is_refused() {
     let build = |arguments: &[&str]| {
         let ran = Command::new(source("deploy/packages")).args(arguments).output().unwrap();
         (ran.status.code(), String::from_utf8(ran.stderr).unwrap())

@@ -485,12 +485,12 @@ impl Trial {
 }
 
 #[test]
-fn the_deb_lives_and_goes() {
+fn deb_package_works_from_installation_to_removal() {
     Trial::new(debian()).life();
 }
 
 #[test]
-fn firewalls_let_it_through() {
+fn installed_node_is_reachable_through_firewalls() {
     let trial = Trial::new(debian());
     trial.install("0.1.0", "");
     trial.join();
@@ -498,7 +498,7 @@ fn firewalls_let_it_through() {
 }
 
 #[test]
-fn the_rpm_lives_and_goes() {
+fn rpm_package_works_from_installation_to_removal() {
     let trial = Trial::new(fedora());
     trial.life();
     // The other package manager of the family, which sees none of what was installed before in Debian's database; and a store in

@@ -65,7 +65,7 @@ fn start(squid: &mut Squid, central: SocketAddr) {
 }
 
 #[test]
-fn pages_packages_and_uploads_on_one_connection_each_from_where_they_belong() {
+fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
     let origin = Origin::start();
     for by in ["proxy-protocol", "x-forwarded-for"] {
         let central = free_port();
@@ -105,7 +105,7 @@ fn pages_packages_and_uploads_on_one_connection_each_from_where_they_belong() {
 }
 
 #[test]
-fn packages_may_need_the_login_and_squid_is_asked_once() {
+fn packages_can_require_a_login_that_squid_checks_once() {
     let (origin, central) = (Origin::start(), free_port());
     let (node, listen) = front(&origin, &central.to_string(), "login_for_packages = true\n");
     let mut squid = squid(&node, central.port());
@@ -201,7 +201,7 @@ fn every_byte_arrives_as_it_was_sent() {
 }
 
 #[test]
-fn pipelined_requests_are_answered_in_their_order() {
+fn pipelined_requests_get_responses_in_order() {
     let (origin, central) = (Origin::start(), Central::new());
     let (_node, listen) = front(&origin, &central.address(), "");
     let body = put(&origin, 1);
@@ -227,7 +227,7 @@ fn pipelined_requests_are_answered_in_their_order() {
 }
 
 #[test]
-fn a_central_proxy_that_fails_is_named_and_packages_come_all_the_same() {
+fn failing_central_proxy_is_reported_and_packages_are_still_served() {
     let (origin, central) = (Origin::start(), Central::new());
     let (node, listen) = front(&origin, &central.address(), "");
     let body = put(&origin, 1);
@@ -256,7 +256,7 @@ fn a_central_proxy_that_fails_is_named_and_packages_come_all_the_same() {
 }
 
 #[test]
-fn a_central_proxy_that_says_nothing_of_a_login_is_named() {
+fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
     let (origin, central) = (Origin::start(), Central::new());
     let (_node, listen) = front(&origin, &central.address(), "login_for_packages = true\n");
     let body = put(&origin, 1);
@@ -276,7 +276,7 @@ fn a_central_proxy_that_says_nothing_of_a_login_is_named() {
 }
 
 #[test]
-fn a_squid_that_restarts_and_one_without_the_lines_for_nodes() {
+fn squid_restart_and_missing_node_configuration_are_handled() {
     let (origin, central) = (Origin::start(), free_port());
     let (node, listen) = front(&origin, &central.to_string(), "");
     let mut squid = squid(&node, central.port());
@@ -305,7 +305,7 @@ fn a_squid_that_restarts_and_one_without_the_lines_for_nodes() {
 }
 
 #[test]
-fn clients_that_leave_halfway() {
+fn clients_that_disconnect_halfway_do_no_harm() {
     let (origin, central) = (Origin::start(), Central::new());
     let (node, listen) = front(&origin, &central.address(), "");
     let half = "POST http://a/ HTTP/1.1\r\nContent-Length: 9\r\n\r\nabc";
@@ -329,7 +329,7 @@ fn clients_that_leave_halfway() {
 }
 
 #[test]
-fn nodes_that_take_each_other_for_the_central_proxy_say_so() {
+fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
     let origin = Origin::start();
     for by in ["proxy-protocol", "x-forwarded-for"] {
         let ((one, other), by) = ((free_port(), free_port()), format!("client_address = \"{by}\"\n"));
