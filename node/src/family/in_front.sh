@@ -1,13 +1,15 @@
 
-# --- Shared by our programs that stand in the path before a package manager, under its name: if a node answers, it reads for this run a
-# copy of its settings in which the node comes first. Without one, and for all that fetches nothing, it runs as if ours were not there.
+# --- Shared by the wrappers that come before a package manager in PATH. If a node responds, the package manager runs
+# with a temporary copy of its settings in which the node comes first. If no node responds, or the command downloads
+# nothing, it runs unchanged.
 
-find_program() { # NAME: the package manager itself, in $program
+# Sets $program to the path of the real package manager.
+find_program() { # NAME
   forget_node_as_proxy
   for program in /usr/bin /usr/sbin /bin /sbin; do
     program=$program/$1
     if [ -x "$program" ]; then
-      # Ours say so in their second line.
+      # Skip imirror wrappers, which have a marker in their second line.
       { read -r _ && read -r second; } <"$program"
       case $second in *'Written by imirror'*) ;; *) return ;; esac
     fi
@@ -21,13 +23,17 @@ forget_node_as_proxy() {
   [ -z "${HTTP_PROXY:-}" ] || ! is_node_by_hand "$HTTP_PROXY" || unset HTTP_PROXY
 }
 
-make_run_folder() { # NAME: a folder for this run, in $work. The package manager takes our place, and so our number: a later run removes it
+# Creates a directory for this run and stores its path in $work. The wrapper cannot clean up after `exec`, so the
+# directory is named after the process ID, and a later run removes it.
+make_run_folder() { # NAME
   for work in "$RUN/$1".*; do [ -e "/proc/${work##*.}" ] || rm -rf "$work"; done
   work=$RUN/$1.$$
   mkdir -p "$RUN" && rm -rf "$work" && mkdir -m 700 "$work"
 } 2>/dev/null
 
-run_and_wait() { # COMMAND…: in this process group and with its signals, as if it had been started itself; for what is to be done after it
+# Runs COMMAND in this process group and forwards signals to it. Used instead of `exec` when the wrapper has work to do
+# afterwards.
+run_and_wait() { # COMMAND…
   stopped=''
   trap 'stopped=yes; kill "$child"' QUIT TERM
   trap 'stopped=yes; kill -HUP "$child"' HUP
@@ -44,7 +50,9 @@ run_and_wait() { # COMMAND…: in this process group and with its signals, as if
 }
 
 servers=' '
-gets_to() { # URL: does the node get to its server? Where this machine does not either, the node may still have what is wanted
+# Succeeds if the node can reach the server. Also succeeds if this machine cannot reach it either, because the node may
+# have the files cached.
+gets_to() { # URL
   server=${1#*://}
   server=${1%%://*}://${server%%[/?]*}/
   case $servers in
@@ -59,7 +67,8 @@ gets_to() { # URL: does the node get to its server? Where this machine does not 
   fi
 }
 
-is_for_node() { # URL [yes]: fails for what stays as it is, with $why. The second says that signatures protect it, not HTTPS alone
+# Succeeds if URL can be fetched through the node, and otherwise sets $why. `yes` means that the repository is signed.
+is_for_node() { # URL [yes]
   case $2:$1 in :https:*) why='its packages are not signed: only HTTPS protects them' && return 1 ;; esac
   if is_private "$1"; then
     why=$PRIVATE
@@ -74,7 +83,9 @@ is_for_node() { # URL [yes]: fails for what stays as it is, with $why. The secon
   return 1
 }
 
-bypass_proxy() { # for the node: a proxy for other servers may have no way to it. Some programs read one of the two first, some the other
+# Adds the node to `no_proxy`, because the proxy may be unable to reach it. Both spellings are set, since programs
+# differ in which they prefer.
+bypass_proxy() {
   host=${node%:*}
   host=${host#[}
   host=${host%]}

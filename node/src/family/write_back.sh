@@ -1,7 +1,9 @@
 
-# --- Shared by our programs that give a service copies: a setting that somebody changes by that service is meant for the file itself.
+# --- Shared by the programs that give a service a copy of a file. Changes made through the service must reach the
+# original.
 
-write_back() { # FILE: standard input takes its place as a whole, with its owner and permissions
+# Atomically replaces FILE with standard input, keeping its owner and permissions.
+write_back() { # FILE
   real=$(readlink -f "$1")
   beside=${real%/*}/.${real##*/}.imirror.new
   cp -p "$real" "$beside" && cat >"$beside" && mv -f "$beside" "$real" && return
@@ -9,6 +11,7 @@ write_back() { # FILE: standard input takes its place as a whole, with its owner
   return 1
 }
 
-is_same() { # FILE FILE. The smallest systems have no cmp
+# Compares two files without cmp, which minimal systems lack.
+is_same() { # FILE FILE
   [ "$(cat "$1")" = "$(cat "$2")" ]
 } 2>/dev/null

@@ -1,11 +1,11 @@
 
-# === apk: our program of that name gives it a list of repositories at a node
+# === apk: a wrapper passes apk a repository list that points to a node
 
 FAMILIES="$FAMILIES apk"
 
 apk_place() {
   place=/etc/apk
-  # apk 3 is content with a folder.
+  # apk 3 does not need the `repositories` file; the directory is enough.
   [ ! -e "$root/etc/apk/repositories" ] || place=/etc/apk/repositories
 }
 

@@ -1,14 +1,16 @@
 
-# --- apk: the files that it would read, with the node in each line. It takes a package from no second place, and has an index by the name of
-# its URL. So this program stays until apk ends: to run it again when the node is gone, and to give each index the name that apk finds it by
-# when ours is not there.
+# --- The apk wrapper gives apk a copy of its repository list in which the URLs point to a node. apk has no fallback
+# between mirrors, and it names cached indexes after their URLs. The wrapper therefore waits for apk to exit. It runs
+# apk again if the node went down, and it renames the indexes so that apk also finds them without the wrapper.
 
-options() { # ARGUMENTS: what the run is for, and which files it reads
+# Parses apk's arguments to find the subcommand and the files that apk will read.
+options() { # ARGUMENTS
   command='' unchecked='' offline='' uncached='' root='' arch='' file='' cache=''
   while [ $# -gt 0 ]; do
     case $1 in
       --) break ;;
-      --allow-u*) unchecked=yes ;; # apk takes the beginning of a name for the whole
+      # apk accepts abbreviated option names.
+      --allow-u*) unchecked=yes ;;
       --no-network | --network=no | --simulate | -s | --help | -h | --version | -V | --print-arch) offline=yes ;;
       --no-cache | --cache=no) uncached=yes ;;
       --root=*) root=${1#*=} ;;
@@ -35,7 +37,7 @@ options() { # ARGUMENTS: what the run is for, and which files it reads
   done
 }
 
-# apk 3 has a file with options, a line each, which come before those of the command line.
+# Parses the options in apk 3's configuration file, one per line, and then those on the command line.
 all_options() { # ARGUMENTS
   settings=${APK_CONFIG:-/etc/apk/config}
   [ -e "$settings" ] || settings=/lib/apk/config
@@ -46,7 +48,8 @@ all_options() { # ARGUMENTS
   options "$@"
 }
 
-# Does it fetch indexes or packages? Without a cache each command that reads an index fetches it.
+# Succeeds if the subcommand downloads indexes or packages. Without a cache, every subcommand that reads an index
+# downloads it.
 fetches() {
   case $offline$command:$uncached in
     add:* | fix:* | update:* | upgrade:* | fetch:* | cache:* | manifest:*) ;;
@@ -55,7 +58,7 @@ fetches() {
   esac
 }
 
-# --- Lines of repositories: [v2|v3|ndx] [@TAG] URL [COMPONENT…], or `set [-default] NAME=VALUE`
+# --- Repository lines have the form `[v2|v3|ndx] [@TAG] URL [COMPONENT…]` or `set [-default] NAME=VALUE`
 
 read_repositories() {
   if [ -n "$file" ]; then
@@ -74,7 +77,8 @@ read_repositories() {
 
 newline='
 '
-expand() { # TEXT with ${NAME}, in $expanded
+# Substitutes each ${NAME} in TEXT and stores the result in $expanded.
+expand() { # TEXT
   expanded=$1
   while :; do
     case $expanded in *\$\{*\}*) ;; *) return ;; esac
@@ -113,14 +117,16 @@ put_node_in_front() {
   done
 }
 
-remember() { # [-default] "set … NAME" VALUE: a default comes in place of no other value
+# Records a variable. A default does not override an existing value.
+remember() { # [-default] "set … NAME" VALUE
   name=${2##*[[:space:]]}
   case $1$variables in -default*"$newline$name="*) return ;; esac
   expand "$3"
   variables=$variables$name=$expanded$newline
 }
 
-indexes() { # URL AT [COMPONENT…]: where the indexes are, as comments: at their own server and at the node
+# Prints a `#+` comment for each index, with its upstream URL and its URL on the node.
+indexes() { # URL NODE_URL [COMPONENT…]
   own=${1%/} there=${2%/}
   shift 2
   case $kind:$own in
@@ -145,9 +151,10 @@ with_node() {
   read_repositories | put_node_in_front
 } 2>/dev/null
 
-# --- The names of indexes in apk's cache have a digest of the URL, SHA-1 before apk 3
+# --- apk names a cached index after a digest of its URL: SHA-256 in apk 3, SHA-1 in earlier versions
 
-share_indexes() { # [back]: what came by one URL is there by the other, too
+# Makes indexes cached under the upstream URL available under the node's URL. With `back`, moves them the other way.
+share_indexes() { # [back]
   folder=$root/${cache:-etc/apk/cache}
   [ -n "$cache" ] || [ -d "$folder" ] || folder=$root/var/cache/apk
   sed -n 's/^#+ //p' "$work/repositories" | while read -r own there; do
@@ -164,15 +171,17 @@ share_indexes() { # [back]: what came by one URL is there by the other, too
   done
 } 2>/dev/null
 
-share() { # FILE OTHER: at any moment there is a whole one
+# Atomically replaces TARGET with a hard link to SOURCE, or with a copy.
+share() { # SOURCE TARGET
   [ -e "$1" ] || return
   { ln "$1" "$2.imirror" || cp -p "$1" "$2.imirror"; } && mv -f "$2.imirror" "$2"
   rm -f "$2.imirror"
 }
 
-# --- The run
+# --- Running apk
 
-run() { # ARGUMENTS: with the node
+# Runs apk with the repositories redirected to the node.
+run() { # ARGUMENTS
   count=$#
   while [ "$count" -gt 0 ]; do
     word=$1
@@ -209,10 +218,11 @@ apk_by_node() { # ARGUMENTS
   exec "$program" --repositories-file "$work/repositories" "$@"
 }
 
-additional() { # URL of the command line: the same at the node, if that may be asked
+# Prints the node's URL for a repository given on the command line, or the original URL if it must bypass the cache.
+additional() { # URL
   if is_for_node "$1" "$signed"; then
     kind=''
-    # A comment: apk reads no repository there that it does not read anyway.
+    # `indexes` appends only comments, so this does not add a repository to the list.
     indexes "$1" "$at" >>"$work/repositories"
     printf '%s\n' "$at"
   else
@@ -220,7 +230,8 @@ additional() { # URL of the command line: the same at the node, if that may be a
   fi
 }
 
-# apk works out what is missing, and does nothing twice, but for `fix`.
+# Succeeds unless apk should be run again without the node. A second run is safe, because apk does only the remaining
+# work. The exception is `fix`, which would repeat it.
 is_done() {
   [ "$status" = 0 ] || [ -n "$stopped" ] || [ "$command" = fix ] || is_node "$node"
 }

@@ -1,5 +1,5 @@
 
-# === pacman: our program of that name gives it settings in which a node is the first server of each repository
+# === pacman: a wrapper passes pacman a configuration in which a node is the first server of each repository
 
 FAMILIES="$FAMILIES pacman"
 
@@ -12,7 +12,7 @@ pacman_files() {
   note 'pacman --sysroot also bypasses the cache.'
   pacman=$place/pacman
   [ ! -d "$root/etc/PackageKit/alpm.d" ] || show_copy packagekit pacman /etc/pacman.conf "$pacman --imirror="
-  # pamac writes pacman.conf by deleting it, which nobody can do with a file that is bound.
+  # Bind the mirror list rather than pacman.conf: pamac saves pacman.conf by deleting it, which fails on a bind mount.
   list=/etc/pacman.d/mirrorlist
   if [ -f "$root$list" ] && show_copy pamac-daemon pamac $list "$pacman --imirror-list=" '' $list /etc/pacman.conf "$RUN/pamac/mirrorlist"; then
     note "pamac uses the cache for the repositories in $list, except when it is run as root."

@@ -1,9 +1,11 @@
 
-# --- pacman: `pacman-conf` says what it has read, lists of servers included. In front of the servers of each repository stands the first of
-# them as the node has it; pacman takes the next when one fails, and leaves out one that goes on failing. (It would not leave out a
-# `CacheServer`, and wait for it at each package.)
+# --- The pacman wrapper reads the effective configuration, including mirror lists, from `pacman-conf`. In each
+# repository it inserts the node's URL for the first mirror as the first `Server`. pacman tries the next server when one
+# fails, and skips a server that keeps failing. `CacheServer` is unsuitable: pacman never skips it, and would wait for
+# it on every package.
 
-options() { # ARGUMENTS: what the run is for, in $flags, and which settings it reads
+# Parses pacman's arguments. Stores the operation in $flags and records which configuration pacman will read.
+options() { # ARGUMENTS
   flags='' config='' root='' arch='' sysroot='' noconfirm='' single_run=''
   while [ $# -gt 0 ]; do
     case $1 in
@@ -16,7 +18,7 @@ options() { # ARGUMENTS: what the run is for, in $flags, and which settings it r
       --config=*) config=${1#*=} ;;
       --config)
         config=$2
-        # Without a value it is for pacman to say so.
+        # If the value is missing, bypass the node and let pacman report the error.
         [ $# -gt 1 ] || flags=p$flags
         ;;
       --root=*) root=${1#*=} ;;
@@ -39,7 +41,8 @@ options() { # ARGUMENTS: what the run is for, in $flags, and which settings it r
   done
 }
 
-# Does it fetch databases, or packages of a repository? With another root for its settings pacman reads files that are not ours to find.
+# Succeeds if the operation downloads databases or repository packages. Fails with --sysroot, because pacman then reads
+# configuration files that the wrapper cannot locate.
 fetches() {
   case $sysroot$flags in
     yes* | *[pQRUDTVh]*) return 1 ;;
@@ -59,15 +62,16 @@ read_settings() {
   fi
 }
 
-# The settings as pacman has read them, with the node. Comments say what becomes of each repository.
+# Adds the node to the output of `pacman-conf`. A `#+` comment marks a cached repository, and a `#-` comment gives the
+# reason why one is not cached.
 put_node_in_front() {
   root='' section=options level='' all='' first='' default='' key=''
   while IFS= read -r line; do
-    # One of several folders is no default.
+    # A default directory must be kept if it is one of several values for the same key.
     [ "$key" != "${line%%=*}" ] || [ -z "$default" ] || printf '%s\n' "$default"
     default=''
     case $line in
-      # Defaults of pacman's: written out, these folders have to be there.
+      # Omit pacman's default paths. If they are set explicitly, pacman requires them to exist.
       'RootDir = /') continue ;;
       'RootDir = '*) root=${line#*= } root=${root%/} ;;
       "DBPath = $root/var/lib/pacman/" | "LogFile = $root/var/log/pacman.log" | 'GPGDir = /etc/pacman.d/gnupg/') continue ;;
@@ -98,7 +102,8 @@ put_node_in_front() {
   done
 }
 
-signed() { # SIGLEVEL: says yes if signatures protect the packages
+# Prints `yes` if signatures protect the packages.
+signed() { # SIGLEVEL
   case $1 in *PackageRequired*PackageTrustedOnly* | *DatabaseRequired*DatabaseTrustedOnly*) echo yes ;; esac
 }
 
@@ -108,7 +113,8 @@ with_node() {
   read_settings | put_node_in_front
 }
 
-run() { # ARGUMENTS, of which `--config` has done its work
+# Runs pacman with the generated configuration. `--config` is dropped, because that file has already been read.
+run() { # ARGUMENTS
   count=$#
   while [ "$count" -gt 0 ]; do
     word=$1
@@ -176,12 +182,13 @@ run_in_parallel() { # ARGUMENTS
   is_node "$node" || exec "$program" ${config:+--config "$config"} "$@"
 }
 
-# --- For pamac's service: a copy of the list of mirrors, whose first line is ours. It is bound, and so written in place.
+# --- pamac's service gets a copy of the mirror list with the node in its first line. The copy is bind-mounted, so it
+# must be updated in place.
 
 LIST=/etc/pacman.d/mirrorlist
 
 copy_list() { # COPY
-  # The service has a program choose mirrors anew.
+  # If the service has regenerated the mirror list in the copy, write the new list back to the real file.
   if [ -s "$1" ] && [ -s "$1.written" ] && ! is_same "$1" "$1.written"; then
     grep -vxF -e "$(sed q "$1.written")" "$1" | write_back $LIST || return
   fi
@@ -190,12 +197,13 @@ copy_list() { # COPY
   line='# No node has these repositories now.'
   [ -z "$node" ] || ! is_for_node "$first" "$(all_signed "${first%%\$*}")" || line="Server = $at"
   { printf '%s\n' "$line" && cat $LIST; } >"$1.new" || return
-  # Without its twin a copy that is cut off does not count as changed.
+  # Remove the `.written` reference first, so that a partially written copy is not mistaken for a change by the service.
   is_same "$1" "$1.new" || { rm -f "$1.written" && cat "$1.new" >"$1"; } || return
   mv -f "$1.new" "$1.written"
 }
 
-all_signed() { # URL: says yes if signatures protect each repository that has a server there
+# Prints `yes` if signatures protect every repository that uses this server.
+all_signed() { # URL
   conf=${program%/*}/pacman-conf
   repositories=$("$conf" --repo-list) || return
   for repository in $repositories; do
@@ -214,7 +222,7 @@ case $1 in
     exit 0
     ;;
   --imirror=*)
-    # For a service that reads the same settings: a file that is there only when a node is.
+    # Write the configuration for a service. The file is created only if a node responds.
     file=${1#*=}
     options
     rm -f "$file"

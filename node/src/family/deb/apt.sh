@@ -1,5 +1,6 @@
 
-# === apt: our program stands in for its transport. It asks a node for what apt wants, and gives to apt's own whatever no node has.
+# === apt: the imirror transport replaces apt's HTTP and HTTPS transports. It tries a node first and falls back to apt's
+# own transport.
 
 FAMILIES="$FAMILIES apt"
 
@@ -14,7 +15,8 @@ apt_files() {
   write /etc/apt/apt.conf.d/00-imirror.conf 644 apt_defaults
 }
 
-# apt's own transport takes over where ours is damaged, or perl does not run, as in the middle of an upgrade.
+# Prints the launcher of the transport. The launcher falls back to apt's own transport if transport.pl is damaged or
+# Perl does not run, as can happen during an upgrade.
 apt_starter() { # SCHEME
   cat <<END
 #!/bin/sh
@@ -24,7 +26,8 @@ imirror "";
 END
 }
 
-# apt stops where a transport is missing. It only warns where it cannot read an index of settings, and leaves the rest of the file.
+# apt fails if a configured transport is missing. If a configuration index is missing, it only warns and skips the rest
+# of the file. Naming the launchers as indexes therefore disables these settings when a launcher has been deleted.
 apt_settings() {
   cat <<END
 // $OURS; $SELF --undo deletes it.
@@ -45,9 +48,10 @@ Acquire::Max-Pipeline-Depth "32";
 END
 }
 
-# An update of nothing but the files that are signed, into a folder of its own. Our program tells what became of each.
+# Tests the transport by downloading only the Release files into a temporary directory. The transport reports the source
+# of each file.
 apt_check() {
-  # apt reads and writes there as another user.
+  # apt downloads as an unprivileged user, which needs access to this directory.
   chmod 711 "$work" && mkdir -m 755 "$work/apt"
   cat >"$work/apt/conf" <<END
 Dir::State::Lists "$work/apt/lists";
@@ -77,7 +81,7 @@ END
     case $why in
       "from "*) ready "${host%%/*}" ;;
       *)
-        # apt tells only the status.
+        # apt reports only the status code, so repeat the request to get the node's reason.
         case $why in "$alive: "*) user_agent='Debian APT-HTTP/1.3' && at_node "$url" && request 10 "$at" ;; esac
         leave "[$(say "${url%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')]: $why"
         ;;

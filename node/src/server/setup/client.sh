@@ -1,15 +1,18 @@
-# --- Shared by our programs in sh: which node, and the URLs at which it has things
+# --- Shared by all imirror shell programs: choosing a node and mapping URLs to it
 
 HERE=/usr/local/lib/imirror
-# Copies of settings. On a machine that is a node, too, /run/imirror belongs to the node's user, and goes when the node stops.
+# Holds copies of package manager settings. /run/imirror is unsuitable: if this machine is also a node, that directory
+# belongs to the node's user and is removed when the node stops.
 RUN=/run/imirror-client
 user_agent=''
 
-nodes() { # one HOST:PORT a line, in order of preference
+# Prints the configured nodes in order of preference, one HOST:PORT per line.
+nodes() {
   cat "$HERE/nodes" 2>/dev/null
 }
 
-get() { # SECONDS URL: the answer on standard output, without any proxy; fails on errors
+# Prints the response body, bypassing any proxy. Fails on network and HTTP errors.
+get() { # SECONDS URL
   if command -v curl >/dev/null; then
     curl -qgfs --noproxy '*' -m "$1" "$2"
   else
@@ -17,7 +20,8 @@ get() { # SECONDS URL: the answer on standard output, without any proxy; fails o
   fi
 } </dev/null 2>/dev/null
 
-use_proxy() { # PROXY, or none and a URL: wget's own settings may name one, too
+# Sets the proxy, or disables it for URL. `no_proxy` is needed because wget's configuration can also set a proxy.
+use_proxy() { # PROXY | '' URL
   export http_proxy="$1"
   [ -z "$1" ] || return 0
   direct_host=${2#*://}
@@ -25,9 +29,11 @@ use_proxy() { # PROXY, or none and a URL: wget's own settings may name one, too
   export HTTP_PROXY='' all_proxy='' ALL_PROXY='' no_proxy="${direct_host%:*}"
 }
 
-# A request to the node as the package manager will make it: some servers serve only a `$user_agent` that they know. The beginning of the answer
-# is in $answer, its status in $code. Fails for any other than 200, with the node's reason in $why.
-request() { # SECONDS URL [PROXY]: without the third, not even the environment's
+# Sends a request to the node with the package manager's `$user_agent`, because some servers accept only known clients.
+# Stores the start of the response in $answer and its status in $code. Fails unless the status is 200, and then stores
+# the reason in $why.
+# Without a PROXY argument, the proxy in the environment is ignored too.
+request() { # SECONDS URL [PROXY]
   answer=$(
     case $#:${3:-} in 2:) use_proxy '' "$2" ;; 3:?*) use_proxy "$3" ;; esac
     if command -v curl >/dev/null; then
@@ -44,7 +50,7 @@ request() { # SECONDS URL [PROXY]: without the third, not even the environment's
     *'imirror; details="'*)
       why=${answer#*'imirror; details="'}
       why=${why%%\"*}
-      # Behind the semicolon stands advice for the node's operator.
+      # Drop the text after the semicolon, which is advice for the node's administrator.
       why="$node: ${why%%; *}"
       ;;
     *) why="$node responded with status $code" ;;
@@ -52,24 +58,30 @@ request() { # SECONDS URL [PROXY]: without the third, not even the environment's
   return 1
 }
 
-# A node whose disk is full still serves, but has status 503 at /-/health. With `?URL` this one fails if the node does not get there.
+# The path used to probe a node. /-/health is unsuitable because it returns 503 when the disk is full, although the node
+# still serves requests. With `?URL` appended, the probe fails if the node cannot reach that URL.
 PROBE=/-/proxy.pac
 
-is_node() { # HOST:PORT: another network may have something else at that address, which answers everything
+# Checks the response body, because on another network this address may belong to a server that accepts any request.
+is_node() { # HOST:PORT
   get 2 "http://$1$PROBE" | grep -q FindProxyForURL
 }
 
-reaches() { # URL: whatever the server answers
+# Succeeds if the server responds, with any status.
+reaches() { # URL
   if command -v curl >/dev/null; then
     curl -qgs -m 2 -o /dev/null "$1"
   else
-    timeout 2 wget -q -O /dev/null "$1" || [ $? = 8 ] # the server answers with an error
+    # wget exits with status 8 if the server returned an HTTP error.
+    timeout 2 wget -q -O /dev/null "$1" || [ $? = 8 ]
   fi
 } </dev/null 2>/dev/null
 
-# A node that people have written by hand as the proxy, perhaps by another name than ours. It is asked in another way now, and nothing would
-# go on without it. Other proxies have the same port: one of those stays as long as it answers.
-is_node_by_hand() { # URL of a proxy
+# Succeeds if a manually configured proxy appears to be a node, possibly under another name. Callers ignore such a
+# proxy, because it would prevent the fallback to upstream. Other proxies also use port 3142, and they are kept as long
+# as they respond.
+# The most recent result is cached.
+is_node_by_hand() { # PROXY_URL
   [ "$1" != "${by_hand:-}" ] || return "$is_by_hand"
   by_hand=$1 is_by_hand=1 server=${1#http://}
   server=${server%/}
@@ -81,7 +93,8 @@ is_node_by_hand() { # URL of a proxy
   return "$is_by_hand"
 }
 
-find_node() { # the first node that answers within two seconds, in $node. All are asked at once
+# Probes all nodes in parallel, and sets $node to the most preferred one that responds within two seconds.
+find_node() {
   answers=''
   for node in $(nodes); do
     is_node "$node" &
@@ -102,14 +115,16 @@ find_node() { # the first node that answers within two seconds, in $node. All ar
   return 1
 } >/dev/null 2>&1
 
-at_node() { # URL [list]: the same at the node, in $at; fails for what must not reach a node, or is nothing that it fetches
+# Sets $at to the equivalent URL on the node. Fails if the URL is private or unsupported.
+at_node() { # URL [list]
   ! is_private "$@" || return
   case $1 in
     *[[:space:]]*) return 1 ;;
     https://?*) at=http://$node/HTTPS///${1#https://} ;;
     http://?*)
       at=${1#http://}
-      # A name without a domain could be that of a repository in the node's settings. (apt-cacher-ng's clients write HTTPS:// so, and so do ours.)
+      # Add the port to a host name without a domain, so that the node does not mistake it for a configured repository
+      # name. `HTTPS` is exempt, because apt-cacher-ng and imirror clients write https:// as HTTPS///.
       case ${at%%/*} in *.* | *:* | HTTPS) ;; *) at=${at%%/*}:80${at#"${at%%/*}"} ;; esac
       at=http://$node/$at
       ;;
@@ -117,7 +132,8 @@ at_node() { # URL [list]: the same at the node, in $at; fails for what must not 
   esac
 }
 
-list_at_node() { # URL of a metalink or mirror list: the base URL at the node that stands for it, in $at; fails as `at_node` does
+# Sets $at to the base URL on the node that represents a metalink or mirror list. Fails in the same cases as `at_node`.
+list_at_node() { # URL
   ! is_private "$1" list || return
   at=${1#*://}
   case $1 in
@@ -125,24 +141,27 @@ list_at_node() { # URL of a metalink or mirror list: the base URL at the node th
     http://?* | https://?*) at=http://$node/-/list/${1%%://*}/$at/- ;;
     *) return 1 ;;
   esac
-  # A comma would end it among base URLs. Of several values the first will do.
+  # Commas separate base URLs, so keep only the first value of a comma-separated parameter.
   case $at in *,*) at=$(printf '%s' "$at" | sed 's/,[^&]*//g') ;; esac
 }
 
-# --- URLs that only their own server may see: private_urls.txt has examples. Ours in Perl has the same rule.
+# --- Private URLs, which are never sent to a node. See private_urls.txt for examples. apt.pl implements the same rule.
 
-# Folders that look random, and are public: digests, packages, moments; and a file at the end.
+# Path components that look random but are public: digests, package directories, timestamps and the final file name.
 PUBLIC_PARTS='/by-hash/[^/]*/[^/]*|/(guids|blobstore)/[^/]*|/[0-9]{8}T[0-9]{6}Z|/pool/.*|/[^/]*[.][^/]*$'
-# From a letter to a digit, say. Words have few such changes, tokens many.
+# Matches a change of character class, such as a letter followed by a digit. Tokens have many such changes; words have
+# few.
 CHANGE='([a-z][A-Z0-9]|[A-Z][0-9]|[0-9][A-Za-z])'
 TOKENS="/priv/|/eyJ|[0-9a-f]{8}-[0-9a-f]{4}-|[A-Z2-7]{16}|[0-9a-f]{32}|(${CHANGE}[0-9A-Za-z_-]*){4}"
 
 PRIVATE='its URL contains a user name, a query string or a token, which are never sent to a node'
 
-# Nobody can tell a secret in a query by its looks. Lists of mirrors need one; these are the parameters by which they choose mirrors.
+# A secret in a query string cannot be recognised, so queries count as private. The exception is a mirror list URL that
+# uses only these parameters, which select mirrors.
 LIST_PARAMETERS='repo|arch|release|version|platform|section|source|debug|infra|content|protocol|country|cc|countme'
 
-is_private() { # URL [list]: has it a user name, a query, or a token in its path?
+# Succeeds if the URL contains a user name, a query string, or a token in its path.
+is_private() { # URL [list]
   private_rest=${1#*://}
   case ${private_rest%%[/?]*} in *@*) return 0 ;; esac
   case ${2:-}:$private_rest in

@@ -1,10 +1,11 @@
 
-# === Set-ups by earlier versions are taken back to the byte. These edited other people's files: what they added stands between two
-# marks, and what they replaced is a comment with a mark of its own. Beside such a file lies a copy of what it was.
+# === Reverting setups made by earlier versions, byte for byte. Those versions edited existing files: they put added
+# lines between two markers, commented out replaced lines with a third marker, and saved a copy of the original next to
+# the file.
 
 BEGIN='# imirror begin' END='# imirror end' OFF='#imirror# '
 COPY=.imirror.orig
-# In folders that they made.
+# Earlier versions left a file with this name in each directory that they created.
 MADE=.made-by-imirror
 
 earlier() { # FAMILY
@@ -18,7 +19,7 @@ earlier() { # FAMILY
   while IFS= read -r file; do earlier_file "$file"; done <"$work/earlier"
 }
 
-# In $places, the settings before what they name.
+# Sets $places to the paths that an earlier setup may have changed. Settings come before the files that they refer to.
 earlier_places() { # FAMILY
   case $1 in
     apt)
@@ -36,14 +37,14 @@ earlier_places() { # FAMILY
   esac
 }
 
-# Those of $places that were edited or written, and those that have a copy.
+# Prints the files under $places that an earlier setup edited, created or backed up.
 earlier_files() {
   for place in $places; do
     find "$root$place" \( -type f -o -type l \) -exec grep -lse "^$BEGIN" -e "^$OFF" -e "$OURS" -e "$OURS_ONCE" -e 'plugin:imirror?' \
       -e 'mirror+file:/etc/apt/imirror/' {} +
     find "$root$place" -name "*$COPY" -o -name "$MADE"
   done 2>/dev/null | sed "s/$COPY\$//" | while IFS= read -r file; do
-    # The new files are ours, too.
+    # Skip the files of the current setup, which contain the same marker.
     grep -qF -e " ${file#"$root"}" "$work/known" || say "$file"
   done
 }
@@ -62,7 +63,7 @@ earlier_file() { # FILE
   if [ ! -e "$1" ]; then
     change "$1$COPY"
   elif grep -q -e "$OURS" -e "$OURS_ONCE" "$1"; then
-    # Somebody else's may have been in its place.
+    # If the earlier setup replaced an existing file, restore that file from its backup.
     if [ -e "$1$COPY" ]; then
       cp -p "$1$COPY" "$work/edited"
       change "$1" "$work/edited"
@@ -84,7 +85,8 @@ unmark() { # FILE
   sed -e "/^$BEGIN/,/^$END/d" -e "s/^$OFF//" -f "$work/rules" "$1"
 }
 
-has_whole_marks() { # FILE: does each first mark have its second?
+# Succeeds if every begin marker is followed by an end marker.
+has_whole_marks() { # FILE
   expected=1
   sed -n -e "s/^$BEGIN.*/1/p" -e "s/^$END.*/2/p" "$1" >"$work/marks"
   while read -r mark; do
@@ -94,7 +96,8 @@ has_whole_marks() { # FILE: does each first mark have its second?
   [ "$expected" = 1 ]
 }
 
-# The file itself, in $file: what takes its place is no link. In an image a link may lead to this machine's own files.
+# Sets $file to the target of a symbolic link, so that an edit does not replace the link. Fails if the target is outside
+# $root, because a link in an image can point to a file of the host.
 follow_link() { # FILE
   file=$1
   [ -h "$1" ] || return 0
@@ -103,15 +106,17 @@ follow_link() { # FILE
   case $file in "${real%/}"/*) ;; *) return 1 ;; esac
 }
 
-lose() { # WHAT: why it cannot be taken back
+# Reports a change that cannot be reverted, and marks the undo as incomplete.
+lose() { # "FILE: REASON"
   is_whole=''
   leave "$1" 'Not reverted'
 }
 
-# --- What has lost its marks, because the package manager has written the file anew
+# --- Reverting edits whose markers were lost when the package manager rewrote the file
 
-# A source that was a list of mirrors with the nodes in front: the server itself stands in the list, as the last. One that became HTTP,
-# so that a node could be its proxy, is HTTPS again.
+# Prints sed rules that restore apt sources. A source that was turned into a mirror list gets its original URL back from
+# the last entry of that list. A source that was switched to HTTP, so that a node could be its proxy, is switched back
+# to HTTPS.
 earlier_apt_rules() {
   each "$root/etc/apt/imirror" '*.list' earlier_list
   while IFS= read -r file; do
@@ -125,11 +130,12 @@ earlier_list() { # FILE
   rule "mirror+file:${1#"$root"}/*" "$(sed -n 's/[[:space:]]priority:9$//p' "$1" | sed q)"
 }
 
-rule() { # EXPRESSION TEXT: for sed
+# Prints a sed command that replaces EXPRESSION with TEXT.
+rule() { # EXPRESSION TEXT
   [ -z "$2" ] || printf 's,%s,%s,g\n' "$(say "$1" | sed 's/[][,.$^\\]/\\&/g')" "$(say "$2" | sed 's/[,&\\]/\\&/g')"
 }
 
-# A base URL that a resolver of ours was asked for.
+# Prints sed rules that turn a `plugin:imirror` base URL back into the original URL.
 earlier_zypper_rules() {
   cat <<'END'
 /^baseurl *= *plugin:imirror?url=/{
@@ -143,8 +149,10 @@ s/%25/%/g
 END
 }
 
-# A repository of a service has to belong to it again: zypper stops at one that it would have to add twice.
-earlier_service() { # COPY, for $work/edited
+# Restores the link between a repository and its service in $work/edited. Without that link, the service would add the
+# repository a second time, and zypper would fail.
+# The original values are read from BACKUP.
+earlier_service() { # BACKUP
   case $1 in
     *.service"$COPY") ! grep -q '^enabled *= *1' "$1" || sed 's/^enabled *= *0.*/enabled=1/' "$work/edited" >"$work/service" ;;
     *)
@@ -157,7 +165,8 @@ earlier_service() { # COPY, for $work/edited
   [ ! -e "$work/service" ] || { cat "$work/service" >"$work/edited" && rm "$work/service"; }
 }
 
-# --- What belongs to no package manager: a program that NetworkManager ran, with its rules for routes, and the script itself
+# --- Removing the remaining parts of an earlier setup: the NetworkManager hook, its routing rules and the installed
+# script
 
 AWAY=/etc/NetworkManager/dispatcher.d/50-imirror
 

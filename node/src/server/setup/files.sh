@@ -1,6 +1,6 @@
 
-# === Files. All are prepared in a private folder, $work, before the first takes its place: N.path names one, and N.new is what it
-# becomes; without that it goes.
+# === File changes. All changes are staged in the private directory $work before any is applied. For change number N,
+# the file N.path holds the target path and N.new holds the new content. If N.new is missing, the target is deleted.
 
 OURS='Written by imirror'
 OURS_ONCE='Written by `imirror client-config'
@@ -26,23 +26,24 @@ clean_up() {
   ignore_signals
   [ -z "$moved" ] || put_back
   rm -rf "$work"
-  # Programs that this one has started may live on, with the lock.
+  # Unlock explicitly, because child processes inherit the lock and may outlive this script.
   [ -z "$is_locked" ] || flock -u 9
 }
 
-# For steps that are short, and leave files behind if they end in the middle.
+# Protects short steps that would leave stray files behind if they were interrupted.
 ignore_signals() {
   trap '' HUP INT PIPE TERM
 }
 
-# A second run waits: it has to read the list of files that the first one leaves.
+# Makes a concurrent run wait, because it must read the list of files that this run writes.
 lock() {
   command -v flock >/dev/null || return 0
   exec 9<"$root/etc"
   ! flock 9 || is_locked=yes
 }
 
-write() { # PATH MODE COMMAND…: what the command says becomes a file of ours, of this $family
+# Stages the output of COMMAND as a file of $family. Sets $taken instead if PATH exists and does not belong to imirror.
+write() { # PATH MODE COMMAND…
   written=$1 mode=$2
   shift 2
   if [ -e "$root$written" ] && ! is_ours "$written"; then
@@ -60,14 +61,16 @@ is_ours() { # PATH
   [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1"
 }
 
-# One that has to be made. It goes when nothing is left in it.
+# Records the directories that have to be created, so that they can be removed again once they are empty.
 record_folder() { # PATH
   [ -n "$1" ] && [ ! -d "$root$1" ] || return 0
   record_folder "${1%/*}"
   say "$1" >>"$work/folders"
 }
 
-change() { # PATH [FILE]: the path becomes this file, which may be moved; without one it goes. Of several changes the last counts
+# Stages the replacement of PATH by FILE, which is moved, or the deletion of PATH if FILE is omitted. The last change to
+# a path wins.
+change() { # PATH [FILE]
   number=0 found=''
   while next_change; do [ "$path" != "$1" ] || found=$number; done
   if [ -z "$found" ]; then
@@ -78,7 +81,8 @@ change() { # PATH [FILE]: the path becomes this file, which may be moved; withou
   [ $# = 1 ] || mv "$2" "$work/$found.new" || no_room
 }
 
-next_change() { # its $number and $path, and beside that the $new file and the $old one
+# Advances to the next staged change. Sets $number, $path, and the temporary names $new and $old in the same directory.
+next_change() {
   [ "$number" -lt "$changes" ] || return 1
   number=$((number + 1))
   IFS= read -r path <"$work/$number.path"
@@ -86,7 +90,8 @@ next_change() { # its $number and $path, and beside that the $new file and the $
   old=${path%/*}/.${path##*/}.imirror.old
 }
 
-is_needed() { # does this change make a difference?
+# Succeeds if the current change would alter the target.
+is_needed() {
   if [ -e "$work/$number.new" ]; then
     [ ! -f "$path" ] || [ "$(content "$path")" != "$(content "$work/$number.new")" ]
   else
@@ -94,13 +99,15 @@ is_needed() { # does this change make a difference?
   fi
 }
 
-content() { # FILE, and whether it is a program. The smallest systems have neither cmp nor diff
+# Prints a file's executable flag and content for comparison. Minimal systems have neither cmp nor diff.
+content() { # FILE
   [ ! -x "$1" ] || echo program
   cat "$1"
   echo .
 }
 
-# All steps that can fail for want of room or permission come before the first file takes its place.
+# Applies the staged changes. Every step that can fail for lack of disk space or permissions runs before the first file
+# is replaced.
 commit() {
   moved=0
   for step in stage move; do
@@ -133,7 +140,7 @@ blame() {
   fail "nothing was changed: cannot change $path: $why"
 }
 
-# From here on nothing is put back.
+# Makes the changes permanent. No rollback is possible after this point.
 accept() {
   ignore_signals
   moved='' number=0 units=''
@@ -146,7 +153,7 @@ accept() {
   leave_folders
 } 2>/dev/null
 
-# Python's compiled copy of a file would outlive it.
+# Removes the bytecode cache of a deleted Python file, which would otherwise be left behind.
 forget_compiled() { # PATH
   case $1 in *.py) ;; *) return 0 ;; esac
   module=${1##*/}
@@ -154,7 +161,8 @@ forget_compiled() { # PATH
   rmdir "${1%/*}/__pycache__"
 } 2>/dev/null
 
-# After an error or a signal, the last first: a setting goes before the program that it names.
+# Rolls back after an error or a signal. Changes are reverted in reverse order, so that no setting refers to a missing
+# program.
 put_back() {
   left=$changes
   while [ "$left" -gt 0 ]; do
@@ -172,7 +180,8 @@ put_back() {
   leave_folders
 } 2>/dev/null
 
-leave_folders() { # those that were made for files of ours, when nothing is left in them
+# Removes the directories that the setup created, if they are empty.
+leave_folders() {
   sort -r "$work/folders" | while IFS= read -r folder; do rmdir "$root$folder"; done
 } 2>/dev/null
 
@@ -194,14 +203,16 @@ show_changes() {
   done
 }
 
-# --- The list of our files on the client: FAMILY PATH. Folders that were made for them end with a slash, and belong to all
+# --- The list of installed files, with one `FAMILY PATH` per line. Created directories end with a slash and belong to
+# no family.
 
 read_files() {
   cat "$root$HERE/files" >"$work/known" 2>/dev/null
   sed -n 's,^- \(.*\)/$,\1,p' "$work/known" >>"$work/folders"
 }
 
-# Files of an earlier run that this one has not written go; those of other families stay.
+# Updates the list of installed files. Deletes the files of a previous run that are no longer needed, but keeps those of
+# families that this run did not configure.
 keep_files() {
   while read -r family path; do
     case " - $chosen$left_out " in
@@ -213,7 +224,8 @@ keep_files() {
   change "$root$HERE/files" "$work/list"
 }
 
-# The last first: a setting goes before the program that it names. With the last family everything goes.
+# Removes files in reverse order, so that no setting refers to a missing program. Shared files are removed with the last
+# family.
 remove_files() {
   [ -z "$families" ] || while read -r family path; do
     case " - $families " in *" $family "*) ;; *) say "$family $path" >>"$work/others" ;; esac
@@ -224,9 +236,9 @@ remove_files() {
     if [ -s "$work/others" ]; then
       case " $families " in *" $family "*) ;; *) continue ;; esac
     fi
-    # Several may need the same program.
+    # Keep a file that another family still needs.
     if is_ours "$path" && ! grep -q " $path\$" "$work/others"; then
-      # bash goes on looking for a program where it has found it before.
+      # bash caches the locations of commands, so an open shell may still try the deleted wrapper.
       case $path in "$SELF") ;; *bin/*) tell "If an open shell reports that $path does not exist, run: hash -r" ;; esac
       change "$root$path"
     fi
@@ -239,7 +251,8 @@ remove_files() {
   fi
 }
 
-withdraw() { # FAMILY [PATH…]: these files of it, or all, go at once, and do not come back
+# Immediately deletes the given files of FAMILY, or all of its files. A rollback does not restore them.
+withdraw() { # FAMILY [PATH…]
   withdrawn=$1
   shift
   if [ $# = 0 ]; then grep "^$withdrawn " "$work/files"; else printf '%s\n' "$@" | sed "s/^/$withdrawn /"; fi >"$work/going"
@@ -249,7 +262,7 @@ withdraw() { # FAMILY [PATH…]: these files of it, or all, go at once, and do n
     cp "$work/list" "$list"
   done
   while read -r _ path; do
-    # Several families may have one program.
+    # Keep a file that another family still needs.
     if ! grep -q " $path\$" "$work/files"; then
       rm -f "$root$path" "$root${path%/*}/.${path##*/}.imirror.old"
       forget_compiled "$root$path"

@@ -21,7 +21,7 @@ END
 main() {
   LC_ALL=C
   export LC_ALL
-  # URLs have characters that a shell takes for patterns.
+  # Disable globbing, because URLs contain characters such as `?` and `*`.
   set -f
   umask 022
   newline='
@@ -29,7 +29,7 @@ main() {
   root='' nodes='' bases='' families='' undo='' dry_run='' of_site='' works='' edited='' is_locked=''
   arguments "$@"
   [ -n "$dry_run" ] || [ -w "$root/etc" ] || fail "nothing was changed: $root/etc is not writable; run this as root"
-  # Files in the folder below the mount point would be hidden after the transaction.
+  # Files written under an unmounted mount point would be hidden after the transaction.
   if [ -n "${TRANSACTIONAL_UPDATE:-}" ] && is_not_mounted /usr/local; then
     fail "nothing was changed: /usr/local is not mounted in this transaction; run \`mount /usr/local\` first"
   fi
@@ -38,17 +38,18 @@ main() {
   if [ -n "$undo" ]; then take_back; else set_up; fi
 }
 
-is_not_mounted() { # PATH with a line in fstab
+# Succeeds if PATH is listed in fstab but is not mounted.
+is_not_mounted() { # PATH
   grep -q "^[^#].*[[:space:]]$1[[:space:]]" "$root/etc/fstab" 2>/dev/null && ! grep -q " $root$1 " /proc/self/mounts
 }
 
-# The package managers that this script knows: each part below adds its own.
+# The supported package managers. Each later section of the script appends its own names.
 FAMILIES=''
 
 set_up() {
   choose_nodes
   read_files
-  # The list is the first to be written, and the last to go.
+  # The list of installed files is written first and removed last, so that an interrupted setup can be undone.
   : >"$work/list"
   change "$root$HERE/files" "$work/list"
   keep_script
@@ -76,7 +77,8 @@ set_up() {
   cat "$work/notes"
 }
 
-prepare() { # FAMILY: whatever it needs is staged
+# Stages all files that one package manager needs.
+prepare() { # FAMILY
   family=$1
   "${family}_place"
   if [ ! -e "$root$place" ]; then
@@ -98,7 +100,7 @@ prepare() { # FAMILY: whatever it needs is staged
   fi
 }
 
-# Everything is in place. The files of a family that does not work on this machine go again.
+# Tests one package manager after its files have been installed, and removes those files again if the test fails.
 try() { # FAMILY
   family=$1 node=$alive ready='' why=''
   if [ -n "$root" ]; then
@@ -126,7 +128,7 @@ take_back() {
   is_whole=yes
   for family in ${families:-$FAMILIES}; do
     earlier "$family"
-    # Keys that stand in somebody else's file.
+    # Remove the keys that the setup added to files that imirror does not own.
     ! command -v "${family}_keys" >/dev/null || "${family}_keys" || lose "$edited: $why"
   done
   remove_files
@@ -141,7 +143,8 @@ take_back() {
   [ -n "$is_whole" ] || exit 4
 }
 
-finish() { # NOTHING DONE: what is said when there was nothing to change, and when all is changed
+# Prints the collected messages and then a summary, which depends on whether anything changed.
+finish() { # UNCHANGED CHANGED
   cat "$work/said"
   if [ "$changed" = 0 ]; then
     say "$1"
@@ -174,9 +177,9 @@ arguments() {
     shift
   done
   [ -z "$undo" ] || return 0
-  # The copy on the client has a line in front that names its nodes.
+  # The copy of this script that is installed on a client starts with a line that sets IMIRROR_NODE.
   [ -n "$nodes" ] || for name in ${IMIRROR_NODE:-}; do option --node "$name"; done
-  # So has what comes from a node, which names some of its site.
+  # A script served by a node starts with a line that sets IMIRROR_SITE to some of the nodes in that site.
   [ -n "$nodes" ] || for name in ${IMIRROR_SITE:-}; do option --node "$name" && of_site=yes; done
   [ -n "$nodes" ] || fail "No node was specified. Use --node HOST:PORT." 2
 }
@@ -208,7 +211,8 @@ option() { # NAME VALUE
   esac
 }
 
-node_name() { # TEXT: the node as it can stand in every file, in $node
+# Validates TEXT and sets $node to the HOST:PORT form, which is safe to write into any configuration file.
+node_name() { # TEXT
   node=${1#http://}
   node=${node%/}
   case $node in
@@ -247,28 +251,33 @@ say() { # TEXT
   printf '%s\n' "$1"
 }
 
-tell() { # TEXT, at the end
+# Queues a message to be printed before the final summary.
+tell() { # TEXT
   say "$1" >>"$work/said"
 }
 
-leave() { # "WHAT: WHY" [HEADING]: something stays as it is. Passwords in URLs are not shown
+# Reports, once, something that the script has skipped. Credentials are removed from URLs.
+leave() { # "SUBJECT: REASON" [HEADING]
   line=$(say "${2:-Not cached}: $1" | sed 's,://[^/@ ]*@,://,g')
   grep -qxF -e "$line" "$work/said" || tell "$line"
 }
 
-note() { # TEXT, after everything else
+# Queues a message to be printed after the final summary.
+note() { # TEXT
   say "$1" >>"$work/notes"
 }
 
-ready() { # NAME of a repository that has just come through a node
+# Records that a node has served this repository during the test.
+ready() { # NAME
   case ", $ready, " in *", $1, "*) ;; *) ready="${ready:+$ready, }$1" ;; esac
 }
 
-names() { # "WORD…": for people
+# Prints the words as a comma-separated list.
+names() { # "WORD…"
   say "$1" | sed 's/ /, /g'
 }
 
-# --- The script itself, so that everything can be taken back when there is no node any more
+# --- Installing a copy of this script, so that the setup can be undone without a node
 
 SELF=/usr/local/sbin/imirror-setup
 
@@ -277,7 +286,7 @@ keep_script() {
   if is_script "$0"; then
     cp "$0" "$work/script"
   else
-    # It came through a pipe.
+    # The script was read from a pipe, so it has to be downloaded again.
     get 10 "http://$alive/-/setup.sh" >"$work/script"
   fi
   is_script "$work/script" || cp "$root$SELF" "$work/script" 2>/dev/null
@@ -293,16 +302,17 @@ kept_script() {
   sed '1,2{/^#!/d;/^IMIRROR_[A-Z]*=/d;}' "$work/script"
 }
 
-is_script() { # FILE: is it this one, and whole?
+# Succeeds if FILE is a complete copy of this script.
+is_script() { # FILE
   [ -f "$1" ] && [ "$(sed -n '$p' "$1")" = "$LAST" ]
 }
 
-# The last line of the whole: cut off anywhere, it is no command.
+# The last line of the assembled script. The braces make any truncated form of this line a syntax error.
 LAST='{ main "$@"; }'
 
-# --- The nodes
+# --- Choosing nodes
 
-# Those that answer. Lists are read at the first of them, $alive.
+# Probes all nodes in parallel. Sets $nodes to those to configure, and $alive to the first one that responds.
 choose_nodes() {
   reached=" $(
     for node in $nodes; do
@@ -319,7 +329,7 @@ choose_nodes() {
         lasting="${lasting:+$lasting }$node"
         ;;
       *)
-        # One that its site names answers others: this machine may have no way to it.
+        # The site lists only running nodes, so this machine probably has no route to this one. Skip it.
         [ -z "$of_site" ] || continue
         [ -n "$root" ] || has_address "$node" || fail "--node $node: cannot resolve the host name; nothing was changed"
         no_answer "$node"
@@ -335,8 +345,9 @@ no_answer() { # NODE
   printf 'imirror: warning: %s\n' "${refusal:-no node responds at $1. If the node is running, check that its firewall allows this machine}" >&2
 }
 
-# An address may be another tomorrow. The name of the machine is as good if this one finds the same address by it.
-lasting_name() { # NODE: as it is to be written, in $node
+# A node's IP address can change, so prefer its host name if that name resolves to the same address on this machine.
+# Stores the preferred name in $node.
+lasting_name() { # NODE
   name=$(get 2 "http://$1/-/api/status" | sed -n 's/^{"node":{"name":"\([A-Za-z0-9.-]\{1,\}\)".*/\1/p')
   address=${1%:*}
   address=${address#[}
@@ -351,9 +362,10 @@ has_address() { # NODE
   esac
 }
 
-# --- For the parts below
+# --- Helpers for the later sections
 
-each() { # FOLDER PATTERN COMMAND…: the command with each such file as its last argument
+# Runs COMMAND once for each matching file, with the file as its last argument.
+each() { # DIRECTORY PATTERN COMMAND…
   folder=$1 pattern=$2
   shift 2
   set +f
@@ -365,7 +377,8 @@ each() { # FOLDER PATTERN COMMAND…: the command with each such file as its las
   set -f
 }
 
-has_library() { # FILE below a folder for libraries
+# Succeeds if FILE exists in one of the library directories under /usr.
+has_library() { # FILE
   found=''
   for libraries in lib lib64 'lib/*'; do each "$root/usr" "$libraries/$1" is_found; done
   [ -n "$found" ]
@@ -375,7 +388,8 @@ is_found() {
   found=$1
 }
 
-shell_program() { # NAME: the text of one of ours in sh, which needs no other file
+# Prints a self-contained shell program: the marker line, client.sh and the program NAME.
+shell_program() { # NAME
   say '#!/bin/sh'
   say "# $OURS; $SELF --undo deletes it."
   program client.sh

@@ -1,8 +1,10 @@
 
-# === Programs of ours that stand in the path before a package manager, under its name. Which folder comes first is another thing with each
-# distribution's `sudo`, with a login of root, and with services: these are asked.
+# === Wrappers, which have the name of a package manager and come before it in PATH. The order of PATH varies between
+# distributions, and between sudo, root's login shell and services, so the script queries each of them.
 
-in_path() { # NAME: writes our program where it is found before the package manager itself, in as many paths as can be. Fails if it may not be there
+# Installs the wrapper in the directory that precedes the package manager in the most PATHs. Fails if a sudo rule
+# prevents that.
+in_path() { # NAME
   itself=''
   for folder in /usr/bin /usr/sbin /bin /sbin; do
     if [ -x "$root$folder/$1" ] && ! is_ours "$folder/$1"; then
@@ -38,8 +40,9 @@ in_path() { # NAME: writes our program where it is found before the package mana
   [ -z "$itself" ] || note "Cron jobs and scripts that call $itself/$1 by its full path bypass the cache."
 }
 
-# Rules that permit or forbid a program name its path, or its folder. Ours has another.
-sudo_forbids() { # PATH of ours
+# Succeeds if a sudo rule names the package manager's path or directory but not the wrapper, whose path is different.
+# Rules that allow a command and rules that deny it both count.
+sudo_forbids() { # WRAPPER_PATH
   for folder_of_rules in /usr/etc /etc; do
     cat "$root$folder_of_rules/sudoers" 2>/dev/null
     each "$root$folder_of_rules/sudoers.d" '*' cat
@@ -47,7 +50,8 @@ sudo_forbids() { # PATH of ours
   ! grep -qF -e "$1" "$work/rules" && grep -Eq "(^|[^[:alnum:]_/])(/usr)?/s?bin/(${1##*/}|[*]?)([[:space:],]|\$)" "$work/rules"
 }
 
-find_paths() { # a line for each: who has it, and the path. The one that counts with sudo is that of $sudo
+# Prints one `USER PATH` line for each environment. Sets $sudo to the name of the line that applies under sudo.
+find_paths() {
   sudo=sudo
   if [ -n "$root" ]; then
     secure=$(cat "$root"/usr/etc/sudoers "$root"/etc/sudoers 2>/dev/null | sed -n 's/^Defaults.*secure_path *= *"\{0,1\}\([^"]*\).*/\1/p' | tail -n 1)
@@ -60,12 +64,14 @@ find_paths() { # a line for each: who has it, and the path. The one that counts 
   say "services $(timeout 5 systemctl show-environment 2>/dev/null </dev/null | sed -n 's/^PATH=//p')"
 }
 
-of_command() { # COMMAND… that runs a line of shell: its path
+# Prints the PATH that is in effect under COMMAND, which must accept a shell command as its last argument.
+of_command() { # COMMAND…
   # shellcheck disable=SC2016
   timeout 5 "$@" 'printf "\nPATH %s\n" "$PATH"' 2>/dev/null </dev/null | sed -n 's/^PATH //p'
 }
 
-is_first() { # FOLDER: is it in $path before the package manager, if that is there?
+# Succeeds unless the package manager's directory comes before DIRECTORY in $path.
+is_first() { # DIRECTORY
   rest=$path:
   while [ -n "$rest" ]; do
     entry=${rest%%:*} rest=${rest#*:}
@@ -76,11 +82,12 @@ is_first() { # FOLDER: is it in $path before the package manager, if that is the
   done
 }
 
-is_same_folder() { # FOLDER FOLDER: where /bin is another name of /usr/bin, say
+# Compares two directories after resolving symbolic links, because /bin is often a link to /usr/bin.
+is_same_folder() { # DIRECTORY DIRECTORY
   [ "$1" = "$2" ] || [ "$(cd -P "$root$1" && pwd)" = "$(cd -P "$root$2" && pwd || echo none)" ]
 } 2>/dev/null
 
-# Each repository that our program would ask a node for is asked for there.
+# Tests the wrapper by requesting from the node every repository that the wrapper would redirect there.
 check_in_path() { # NAME USER-AGENT
   user_agent=$2
   ours=$(sed -n "s,^$1 \\(/usr/.*bin/$1\\)\$,\\1,p" "$work/files")

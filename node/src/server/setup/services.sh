@@ -1,9 +1,11 @@
 
-# === Services that read a package manager's settings without our program, such as PackageKit. Each gets a drop-in of ours.
+# === Services such as PackageKit read a package manager's settings without running the wrapper. Each gets a systemd
+# drop-in.
 
 UNITS=/etc/systemd/system
 
-for_service() { # SERVICE TEXT: its drop-in. Fails where there is no such service
+# Writes the drop-in for SERVICE. Fails if the service is not installed.
+for_service() { # SERVICE TEXT
   for folder in /usr/lib/systemd/system /lib/systemd/system $UNITS; do
     if [ -e "$root$folder/$1.service" ]; then
       unit "$1.service.d/imirror.conf" "$2"
@@ -18,10 +20,14 @@ unit() { # NAME TEXT
 $2"
 }
 
-# The service alone sees a copy in place of one file, in which a node comes first. A unit of its own writes the copy before the service starts:
-# systemd binds a file for all that a unit runs, which would copy the copy. Where the command fails there is none, and the service sees the file.
-# Nor is there one of a file that is gone, which systemd would create empty. The command has twelve seconds, because D-Bus waits for a service for 25.
-show_copy() { # SERVICE NAME FILE COMMAND [LINE [WATCHED…]]: the command gets the copy's path, and runs again when a watched path changes
+# Bind-mounts a copy of FILE, in which a node comes first, over FILE for one service only. A separate unit writes the
+# copy before the service starts: a bind mount applies to every command of a unit, so the service itself would copy the
+# copy.
+# If COMMAND fails, no copy exists and the service sees the original. No copy is made of a missing file either, because
+# systemd would create an empty file as the mount point. COMMAND times out after 12 seconds, because D-Bus waits only 25
+# seconds for a service.
+# COMMAND receives the path of the copy, and runs again whenever a WATCHED path changes.
+show_copy() { # SERVICE NAME FILE COMMAND [LINE [WATCHED…]]
   service=$1 maker=imirror-$2 shown=$3 command=$4 line=${5:-} copy=$RUN/$2/${3##*/}
   shift $(($# > 4 ? 5 : 4))
   for_service "$service" "[Unit]
@@ -46,7 +52,8 @@ StopWhenUnneeded=yes
 $(printf 'PathChanged=%s\n' "$@")"
 }
 
-# A service does not start at all where systemd may not bind files, as in many containers.
+# Removes the drop-ins if systemd cannot create bind mounts, as in many containers. The services would otherwise fail to
+# start.
 check_services() {
   [ -d /run/systemd/system ] || return 0
   while read -r owner service shown; do
@@ -61,7 +68,8 @@ binds() { # FILE
     timeout 20 systemd-run --quiet --collect -p Type=oneshot -p "BindPaths=$RUN/trial:$1" /bin/sh -c "[ ! -s $1 ]"
 } </dev/null >/dev/null 2>&1
 
-# PackageKit reads its settings once. It ends when it has nothing to do, and the next request starts it.
+# Reloads systemd and tells PackageKit to exit when it is idle, because it reads its settings only at startup. The next
+# request starts it again.
 reload_units() {
   [ -d /run/systemd/system ] || return 0
   [ -z "$undo" ] || systemctl stop 'imirror-*.path'

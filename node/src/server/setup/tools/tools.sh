@@ -1,13 +1,13 @@
 
-# === Container tools, pip, uv, Flatpak and OSTree ask a program on this machine first, which leads them to a node if one answers: none of
-# them goes on at once by itself when a node is off. The program needs Python and systemd. Some of these tools have no folder for settings
-# of others: there, one key is added to a file, and taken out again.
+# === Container tools, pip, uv, Flatpak and OSTree. None of these falls back to upstream quickly when a node is down, so
+# they use a local proxy that directs them to a node only if one responds. The proxy requires Python and systemd. For
+# tools that have no drop-in directory, the setup adds one key to the configuration file, and --undo removes it.
 
 FAMILIES="$FAMILIES podman containerd docker pip uv flatpak ostree"
 
 NEAREST=127.0.0.1:3143
 
-# Registries that everybody uses. Others may be the site's own, and have passwords.
+# The well-known public registries. Other registries are not cached, because they may be internal and require passwords.
 REGISTRIES='docker.io ghcr.io quay.io registry.k8s.io mcr.microsoft.com public.ecr.aws nvcr.io registry.gitlab.com'
 
 podman_place() { place=/etc/containers; }
@@ -17,25 +17,27 @@ pip_place() { tool_place /usr/bin/pip3 /usr/bin/pip /usr/local/bin/pip3; }
 flatpak_place() { remotes_place /var/lib/flatpak/repo config; }
 ostree_place() { remotes_place /etc/ostree/remotes.d '*.conf'; }
 
-# Its way through another index is a preview: only for those who ask for it.
+# uv's index proxy support is a preview feature, so uv is set up only with an explicit `--family uv`.
 uv_place() {
   case " $families " in *' uv '*) place=/etc ;; *) place=/nowhere ;; esac
 }
 
-tool_place() { # PATH…: the first that is there
+# Sets $place to the first path that exists.
+tool_place() { # PATH…
   for place; do [ ! -e "$root$place" ] || return 0; done
 }
 
-remotes_place() { # FOLDER PATTERN: a place without remotes is none
+# Sets $place to DIRECTORY, or to a nonexistent path if no remotes are configured there.
+remotes_place() { # DIRECTORY PATTERN
   place=$1
   [ -n "$(each "$root$1" "$2" grep -l '^\[remote ')" ] || place=/nowhere
 }
 
-# The program, for each family that asks it.
+# Stages the local proxy and its service. Every family that uses the proxy calls this function.
 nearest_files() {
   missing=''
   [ -x "$root/usr/bin/python3" ] || missing='Python'
-  # This folder is there while systemd runs.
+  # /run/systemd/system exists only while systemd is running.
   if [ -n "$root" ]; then units=$root/etc/systemd/system; else units=/run/systemd/system; fi
   [ -d "$units" ] || missing="${missing:+$missing and }systemd"
   if [ -n "$missing" ]; then
@@ -61,7 +63,7 @@ MemoryMax=256M
 [Install]
 WantedBy=multi-user.target
 END
-  # `systemctl enable` makes it.
+  # `systemctl enable` creates this link. It is listed here so that --undo removes it.
   say "$family /etc/systemd/system/multi-user.target.wants/imirror-nearest.service" >>"$work/files"
 }
 
@@ -73,7 +75,9 @@ nearest_check() {
   done
 }
 
-edit() { # PATH EDIT VALUE…: a key of ours in somebody else's file; fails with the reason in $why where that stays as it is
+# Stages an edit by keys.py to a file that imirror does not own. Fails, with the reason in $why, if the file cannot be
+# edited.
+edit() { # PATH EDIT VALUE…
   edited=$1
   shift
   program keys.py >"$work/keys.py"
@@ -93,7 +97,8 @@ edit() { # PATH EDIT VALUE…: a key of ours in somebody else's file; fails with
 
 # --- Container tools
 
-# A later file replaces all that earlier ones say of a registry, such as `blocked` or a mirror of the site's own.
+# Skips registries that are already configured, because a drop-in would replace all their settings, such as `blocked` or
+# a local mirror.
 podman_files() {
   nearest_files || return 0
   settings=''
@@ -113,13 +118,13 @@ insecure = true
   [ -z "$settings" ] || write /etc/containers/registries.conf.d/50-imirror.conf 644 printf '%s\n' "# $OURS; $SELF --undo deletes it.$settings"
 }
 
-# A folder for each registry, and never `_default`: that would take the site's own registries along.
+# Writes one directory per registry. `_default` is avoided because it would also apply to internal registries.
 hosts_files() { # FOLDER
   for registry in $REGISTRIES; do
     if [ -e "$root$1/$registry" ] && ! is_ours "$1/$registry/hosts.toml"; then
       leave "$registry in $1: this registry is already configured"
     else
-      # Without "resolve" the registry itself is asked what a tag means.
+      # The "resolve" capability is omitted, so that tags are resolved by the registry itself.
       write "$1/$registry/hosts.toml" 644 printf '# %s; %s --undo deletes it.\n[host."http://%s"]\n  capabilities = ["pull"]\n  dial_timeout = "200ms"\n' \
         "$OURS" "$SELF" "$NEAREST"
     fi
@@ -143,7 +148,7 @@ docker_keys() { edit /etc/docker/daemon.json remove-mirror "http://$NEAREST"; }
 
 images_check() {
   nearest_check || return
-  # Nodes of earlier versions have no images.
+  # Older nodes do not cache container images.
   get 5 "http://$alive/v2/" >/dev/null || { why="$alive runs an earlier version that does not cache container images" && return 1; }
   ready "images of $(names "$REGISTRIES")"
 }
@@ -167,7 +172,7 @@ docker_check() {
 
 # --- Python packages
 
-# The public index and the host of its files, as pip has them, in $index and $packages.
+# Reads from pip's source the host names of the public index and of its file server, into $index and $packages.
 find_index() {
   set +f
   about=$(cat "$root"/usr/lib*/python3*/*-packages/pip/_internal/models/index.py "$root"/usr/local/lib*/python3*/*-packages/pip/_internal/models/index.py \
@@ -177,8 +182,10 @@ find_index() {
   [ -n "$index" ]
 }
 
-# With a proxy in their environment, pip and uv would ask that for 127.0.0.1, too.
-python_objection() { # in $why
+# Succeeds if pip and uv cannot be set up. If the environment sets a proxy, they would send it even the requests for
+# 127.0.0.1.
+# The reason is stored in $why.
+python_objection() {
   why=''
   if ! find_index; then
     why='cannot find a pip installation from which to read the URL of the public index'
@@ -203,8 +210,8 @@ pip_check() {
   ! get 20 "http://$alive/HTTPS///$index/simple/pip/" >/dev/null || ready "packages of $index"
 }
 
-# From 0.13.13 on, uv has proxies for indexes, which leave no trace in lock files. Without an entry for the public index it refuses projects that
-# use another one in its place.
+# Since version 0.13.13, uv supports index proxies, which do not appear in lock files. uv.toml must declare the public
+# index, or uv rejects projects that replace it with another index.
 uv_files() {
   if python_objection; then
     leave "$family: $why"
@@ -230,7 +237,7 @@ uv_check() {
   note 'uv will use the cache after your next login.'
 }
 
-# --- Flatpak and OSTree: the list of a remote's servers begins with the program on this machine
+# --- Flatpak and OSTree: each remote gets a mirror list that starts with the local proxy
 
 remotes_files() { # CONFIGURATION…
   nearest_files || return 0
@@ -252,7 +259,8 @@ remotes_files() { # CONFIGURATION…
   done
 }
 
-# A list that is there stays: each answer may have other mirrors.
+# Prints the mirror list of a remote. An existing list is reused, because upstream may return different mirrors each
+# time.
 servers() {
   if [ "$(sed -n '$p' "$root$list" 2>/dev/null)" = "$url" ]; then
     cat "$root$list"
