@@ -1,5 +1,6 @@
-# === dnf: once it has read its repositories, a program of ours tells it for this run where a node has them. dnf 4 asks that by a plugin in
-# Python, dnf5 by its own plugin `actions`. Programs that read the same files by dnf 4's library get copies of these.
+# === dnf: after dnf has read its repositories, a hook points them to a node for the current run. dnf 4 runs the hook
+# from a Python plugin, and dnf5 from its `actions` plugin. Other programs that use dnf 4's library get modified copies
+# of the .repo files.
 
 FAMILIES="$FAMILIES dnf"
 
@@ -12,7 +13,7 @@ dnf_files() {
   each "$root/usr/lib" 'python3*/*-packages/dnf/__init__.py' dnf4_plugin
   [ ! -e "$root/usr/bin/dnf5" ] || dnf5_actions
   microdnf='' packagekit=''
-  # A link means that dnf5 has taken its place.
+  # If microdnf is a symbolic link, dnf5 has replaced it.
   [ ! -f "$root/usr/bin/microdnf" ] || [ -h "$root/usr/bin/microdnf" ] || microdnf=yes
   ! has_library packagekit-backend/libpk_backend_dnf.so || packagekit=yes
   [ -z "$microdnf$packagekit" ] || write "$HERE/dnf-copies" 755 shell_program dnf-copies
@@ -21,14 +22,16 @@ dnf_files() {
   [ ! -e "$root/usr/bin/rpm-ostree" ] || leave 'rpm-ostree reads its repositories from the deployment that it is upgrading.'
 }
 
-# PackageKit's dnf.conf names the copies as its repositories. They follow the files while it runs, and the files follow what it changes.
+# Gives PackageKit a dnf.conf that points to the copied .repo files. While PackageKit runs, changes are synchronised in
+# both directions.
 dnf_for_packagekit() {
   state=$RUN/dnf
   show_copy packagekit dnf /etc/dnf/dnf.conf "$HERE/dnf-copies --service " "ExecStopPost=-/bin/sh $HERE/dnf-copies --write-back $state/dnf.conf" \
     /etc/yum.repos.d "$state/repos.d/etc/yum.repos.d" /etc/dnf/vars /etc/dnf/repos.override.d
 }
 
-dnf4_plugin() { # FILE of dnf's own
+# Installs the plugin for the Python installation that contains this file.
+dnf4_plugin() { # DNF_INIT_PY
   plugins=${1%/dnf/*}/dnf-plugins
   write "${plugins#"$root"}/imirror.py" 644 program dnf4.py
 }
@@ -40,8 +43,10 @@ repos_configured:::mode=json:$HERE/dnf5"
   has_library libdnf5/plugins/actions.so || dnf5_without_actions
 }
 
-# Commands get what is different on their command line, the services that timers start from a file in repos.override.d. For anybody else that file
-# is empty: it could not follow `--no-gpgchecks`, a node that falls silent, or a software centre that upgrades to another $releasever.
+# The fallback for dnf5 without the `actions` plugin. A wrapper passes the changed options on the command line, and
+# timer services read them from a file in repos.override.d. All other programs see that file as empty, because a static
+# file cannot react to `--no-gpgchecks`, a node that goes down, or a software centre that upgrades to another
+# $releasever.
 dnf5_without_actions() {
   written_before=$(grep -c . "$work/files")
   for name in dnf5 dnf yum; do
@@ -70,7 +75,7 @@ dnf_check() {
   done <"$work/sorted"
 }
 
-# Its own downloads come by the node already.
+# Installs the `actions` plugin through the wrapper, so that this download already uses the node.
 dnf5_install_actions() {
   if "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
     tell 'dnf: installed libdnf5-plugin-actions, which dnf5 needs to run the imirror hook'
@@ -83,7 +88,7 @@ dnf5_install_actions() {
   fi
 }
 
-# dnf's own reading, once. Our program says what became of each repository.
+# Runs dnf once as a test. The hook reports whether each repository was served by a node.
 dnf_try() { # PROGRAM
   complaint=''
   IMIRROR_CHECK=yes timeout 60 "$1" -q repolist >"$work/dnf" 2>&1 </dev/null || complaint=$(sed -n '$p' "$work/dnf")

@@ -1,6 +1,6 @@
 """Written by imirror; `/usr/local/sbin/imirror-setup --undo` takes it away.
 
-When dnf 4 has read its repositories, this plugin asks a program where a node has them, and sets that for this run.
+After dnf 4 has read its repositories, this plugin runs `dnf-repositories` to point them to a node for the current run.
 """
 import logging
 import os
@@ -15,19 +15,19 @@ PROGRAM = '/usr/local/lib/imirror/dnf-repositories'
 
 
 class Imirror(dnf.Plugin):
-    """Whatever goes wrong here, dnf goes on as without it."""
+    """Redirects repositories to a node. After any error, dnf continues as if the plugin were not installed."""
 
     name = 'imirror'
 
     def config(self) -> None:
-        """Called when the repositories are read, with all that the command line says of them."""
+        """Runs after dnf has read the repositories and applied the command-line options."""
         if not self.ask_nodes(set()):
             return
         repos = self.base.repos
         enable = repos.enable_source_repos
 
         def enable_source_repos() -> None:
-            """Commands that want sources call this later."""
+            """Redirects the source repositories, which some commands enable only after `config` has run."""
             asked = {repo.id for repo in repos.iter_enabled()}
             enable()
             self.ask_nodes(asked)
@@ -35,13 +35,13 @@ class Imirror(dnf.Plugin):
         repos.enable_source_repos = enable_source_repos
 
     def ask_nodes(self, asked: 'set[str]') -> bool:
-        """Other repositories than these go there as text, and what is to be different comes back. Is anything?"""
+        """Redirects the enabled repositories that are not in `asked`. Returns whether any setting changed."""
         try:
             repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in asked}
             if asked and not repos or self.base.conf.cacheonly or not os.access(PROGRAM, os.X_OK):
                 return False
             read = f'basearch={self.base.conf.basearch}\n' + ''.join(repo.dump() for repo in repos.values())
-            # No pipe: dnf ends without a word if it writes to one that nobody reads.
+            # Use a file rather than a pipe, because dnf exits silently if it writes to a pipe that has no reader.
             with tempfile.TemporaryFile() as file:
                 file.write(read.encode(errors='replace'))
                 file.seek(0)

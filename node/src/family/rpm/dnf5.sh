@@ -1,6 +1,7 @@
 #!/bin/sh
 # Written by imirror; `/usr/local/sbin/imirror-setup --undo` takes it away.
-# libdnf5's plugin `actions` runs this when it has read its repositories, and answers on standard input what is asked on standard output.
+# libdnf5's `actions` plugin runs this script after reading the repositories. The script sends JSON requests on standard
+# output and reads the responses from standard input.
 set -f
 newline='
 '
@@ -19,12 +20,14 @@ get() { # KEY…
   done
 }
 
-values() { # the lines `KEY=VALUE` and `ID.KEY=VALUE` of all replies
+# Prints the collected responses as `KEY=VALUE` and `ID.KEY=VALUE` lines.
+values() {
   printf %s "$replies" | tr '}' '\n' |
     sed -n -e 's,\\/,/,g' -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' | LC_ALL=C sort
 }
 
-sections() { # as in .repo files
+# Converts `ID.KEY=VALUE` lines to the format of .repo files.
+sections() {
   last=''
   while IFS= read -r line; do
     id=${line%%=*}
@@ -35,8 +38,10 @@ sections() { # as in .repo files
   done
 }
 
-# dnf5 logs an error when it is asked for an option that is not set, as these two are for most repositories. Its files say who has them.
-in_files() ( # lines `ID` and `ID.KEY`
+# dnf5 logs an error when an unset option is queried, and most repositories lack `metalink` or `mirrorlist`. The .repo
+# files show which of the two are set.
+# Prints an `ID` line for each repository and an `ID.KEY` line for each of those options.
+in_files() (
   set +f
   for folder in $(printf '%s\n' "$main" | sed -n -e 's/,/ /g' -e 's/^reposdir=//p') /etc/dnf/repos.override.d /usr/share/dnf5/repos.override.d; do
     cat "$folder"/*.repo
@@ -66,7 +71,8 @@ done
 { printf '%s\n' "$main" && values | sections; } | /usr/local/lib/imirror/dnf-repositories "$PPID" | {
   kept=''
   while read -r id key new; do
-    # If the command line says where a repository is, that counts, and all that dnf has read.
+    # If the command line sets a repository's URL, that URL wins, so leave the repository's other settings unchanged
+    # too.
     [ "$id" != "$kept" ] || continue
     # Such a repository bypasses the node, so the limit must not be raised. These lines come last.
     [ -z "$kept" ] || [ "$key" != max_parallel_downloads ] || continue

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Written by imirror; `/usr/local/sbin/imirror-setup --undo` takes it away.
-# Stands before dnf5 in PATH where that has no plugin `actions`: what is different in this run gets onto its command line.
-# `--imirror=FILE` writes the same as overrides, for services.
+# The wrapper for dnf5 without the `actions` plugin. It passes the node's URLs to dnf5 as `--setopt` options.
+# With `--imirror=FILE`, it writes the same settings to an override file for services.
 program=/usr/bin/${0##*/} overrides=''
 program=${program%-in-front}
 case $1 in --imirror=*) overrides=${1#*=} ;; esac
@@ -9,10 +9,11 @@ for plugin in /usr/lib*/libdnf5/plugins/actions.so /usr/lib/*/libdnf5/plugins/ac
   [ ! -e "$plugin" ] || [ -z "$overrides" ] || exit 1
   [ ! -e "$plugin" ] || exec "$program" "$@"
 done
-# A repository that the command line names stays as it is.
+# Bypass the node if the command line sets a repository's URL or forbids downloads.
 case " $*" in *.baseurl=* | *.metalink=* | *.mirrorlist=* | *' -C'* | *' --cacheonly'*) exec "$program" "$@" ;; esac
 
-changes() { # ARGUMENTS, of which those count that say which repositories there are, and how they are read
+# Prints the settings to change. Only the arguments that select or configure repositories are passed to the query.
+changes() { # ARGUMENTS
   left=$#
   while [ "$left" -gt 0 ]; do
     case $1 in
@@ -32,7 +33,7 @@ changes() { # ARGUMENTS, of which those count that say which repositories there 
 }
 
 if [ -n "$overrides" ]; then
-  # In one piece: another service may be reading it.
+  # Compute the content first and write it in one step, because another service may be reading the file.
   sections=$(changes | sed 's/^\([^ ]*\) \([^ ]*\) /[\1]\n\2=/')
   mkdir -p "${overrides%/*}" && printf '%s\n' "$sections" >"$overrides"
   exit

@@ -1,10 +1,11 @@
 
-# --- PackageKit writes a copy anew when somebody switches a repository on or off. Only the keys that it has changed reach the file.
+# --- PackageKit rewrites a copied .repo file when a user enables or disables a repository. Only the changed keys are
+# written back to the original.
 
 write_changes_back() {
   find "$here/repos.d" -name '*.repo' 2>/dev/null | sed "s,^$here/repos.d,," | while IFS= read -r original; do
     if [ ! -e "$here/written$original" ]; then
-      # The script of a package has had dnf add it.
+      # This file is new: a package script added it through dnf.
       [ -e "$original" ] || cp "$here/repos.d$original" "$original" || exit
       rm -f "$here/repos.d$original"
     elif [ -f "$original" ] && ! is_same "$here/repos.d$original" "$here/written$original"; then
@@ -17,7 +18,8 @@ write_changes_back() {
   done
 }
 
-# Those that neither the copy had, nor the file has. URLs at nodes are ours, from an earlier copy that PackageKit still had in mind.
+# Prints the changed keys whose values are in neither the generated copy nor the original. Node URLs are ignored,
+# because they come from an older copy that PackageKit still had in memory.
 changed_keys() { # FILE
   { keys_by_id "$here/written$1" && keys_by_id "$1"; } | squeeze >"$here/before" &&
     { nodes | sed 's,.*,] baseurl=http://&/,' && printf '%s\n' "=file://$here/"; } >"$here/ours" || return
@@ -25,16 +27,18 @@ changed_keys() { # FILE
   keys_by_id "$here/changed" | sed -n -e "$lines" | grep -vF -f "$here/ours" || :
 }
 
-keys_by_id() { # FILE: `[ID] KEY=VALUE`
+# Prints each key as `[ID] KEY=VALUE`.
+keys_by_id() { # FILE
   keys "$1" | sed -n '/^\[/{h;d;};G;s/\(.*\)\n\(.*\)/\2 \1/p'
 }
 
-# libdnf joins the lines of a value in its own way.
+# Removes separators before a comparison, because libdnf reformats multi-line values.
 squeeze() {
   tr -d ' \t,;'
 }
 
-with_key() { # [ID] KEY=VALUE FILE: its text, with this in place of the key's lines, or as the first of the section
+# Prints FILE with the key replaced, or inserted at the start of its section if it is new.
+with_key() { # [ID] KEY=VALUE FILE
   is_new=yes is_inside='' is_replaced=''
   ! keys_by_id "$3" | grep -qF -e "$1 ${2%%=*}=" || is_new=''
   while IFS= read -r line || [ -n "$line" ]; do

@@ -1,13 +1,16 @@
 
-# --- Copies of all .repo files, in which repositories come from a node, for programs on dnf 4's library: they run nothing that could tell them.
-#   PROCESS            for microdnf. Prints their folders; fails if no node answers. A later run removes them when that process has ended
-#   --service FILE     for PackageKit, when it starts and when a file or a copy has changed. Writes a dnf.conf that names the folders
-#   --write-back FILE  only writes to the files what PackageKit has changed in their copies
-# A copy has the path of its file, below $here/repos.d. Below $here/written it is as it was written.
+# --- Writes copies of all .repo files that point to a node, for programs that use dnf 4's library and run no hooks. The
+# arguments are:
+#   PID                for microdnf: print the directories of the copies, or fail if no node responds
+#   --service FILE     for PackageKit, at startup and after every change: write a dnf.conf that uses the copies
+#   --write-back FILE  only write PackageKit's changes back to the original files
+# The copies for a PID are removed by a later run, after that process has exited. Each copy is stored under
+# $here/repos.d with the path of its original. $here/written holds each copy as it was generated, to detect changes.
 newline='
 '
 
-# Commands of sed for each repository that comes from a node. This library tries the servers of `mirrorlist`, then of `metalink`, then of `baseurl`.
+# Prints the sed commands that point each cacheable repository to the node. libdnf tries the servers from `mirrorlist`
+# first, then `metalink`, then `baseurl`.
 edits() {
   read_repositories >"$here/read" && variables >"$here/variables" && mkdir -p "$here/lists" || return
   sed -e 's/^\(enabled\|gpgcheck\|repo_gpgcheck\)=\([1yYtT]\|[oO][nN]\).*/\1=1/' -f "$here/variables" "$here/read" | "$HERE/dnf-repositories" |
@@ -18,7 +21,8 @@ edits() {
     url=$(with_variables "${urls%%,*}" "$places")
     case $newline$places in
       *"${newline}metalink="*)
-        # The metalink stays, with its digest of the metadata. Our list is named by a digest: with `metalink` in its path it would be taken for one.
+        # Keep the metalink, which contains the metadata checksum. The generated list is named after a digest, because
+        # libdnf would treat a path that contains `metalink` as a metalink.
         list=$here/lists/$(printf %s "$id" | sha256sum | cut -c 1-16)
         printf '%s\n' "$url" >"$list" || continue
         printf '%ss/^mirrorlist/#&/\ns/%s.*/&\\nmirrorlist=%s/\n' "$section" "$head" "$(literally "file://$list")"
@@ -31,8 +35,10 @@ edits() {
   done
 }
 
-# PackageKit reads the same files with the next $releasever when it upgrades the system.
-with_variables() { # URL at a node, "KEY=URL…" as written: prints the same with their variables
+# Prints a node URL with variables such as $releasever unexpanded, because PackageKit reads the same files with the next
+# $releasever during a system upgrade.
+# The second argument holds the repository's URLs as they appear in its file.
+with_variables() { # NODE_URL "KEY=URL…"
   set -f
   node=${1#http://}
   node=${node%%/*}
@@ -47,26 +53,29 @@ with_variables() { # URL at a node, "KEY=URL…" as written: prints the same wit
   printf '%s\n' "$1"
 }
 
-literally() { # TEXT, for sed
+# Escapes TEXT for use in a sed command.
+literally() { # TEXT
   printf '%s\n' "$1" | sed 's/[].*\/[\&]/\\&/g'
 }
 
-# Only those that differ are written: PackageKit reads all again after each change.
+# Writes only the copies that have changed, because PackageKit reloads all repositories after every write.
 write_copies() {
   for folder in $(folders); do mkdir -p "$here/repos.d$folder" "$here/written$folder" || return; done
   originals >"$here/originals" || return
   while IFS= read -r file; do
     sed -f "$here/edits" "$file" >"$here/new" || return
     [ ! -e "$here/repos.d$file" ] || ! is_same "$here/new" "$here/written$file" || continue
-    # It has just been changed, and the file has to follow first.
+    # Skip a copy that PackageKit has just changed. That change must be written back first.
     is_same "$here/repos.d$file" "$here/written$file" || continue
-    # The copy first: left behind by an interruption, an old one would count as changed, and undo what is new in the file.
+    # Replace the copy before its reference. After an interruption, an old copy would otherwise look like a change by
+    # PackageKit and revert the original.
     cp "$here/new" "$here/twin" && mv -f "$here/new" "$here/repos.d$file" && mv -f "$here/twin" "$here/written$file" || return
   done <"$here/originals"
   copied | grep -vxF -f "$here/originals" | while IFS= read -r file; do rm -f "$here/repos.d$file" "$here/written$file"; done
 }
 
-copied() { # the paths of the files that have a copy
+# Prints the paths of the original files that have a copy.
+copied() {
   find "$here/written" -name '*.repo' 2>/dev/null | sed "s,^$here/written,,"
 }
 
@@ -75,9 +84,9 @@ copies_folders() {
   printf "$here/repos.d%s\\n" $(folders) | tr '\n' , | sed 's/,$//'
 }
 
-# --- For PackageKit, as long as it runs
+# --- Synchronising the copies while PackageKit runs
 
-# systemd sees no change while this runs, so it goes on until there was none.
+# systemd misses changes that happen while this script runs, so repeat until nothing changes, up to five times.
 follow() {
   for _ in 1 2 3 4 5; do
     write_changes_back
@@ -96,10 +105,11 @@ is_settled() {
 case ${1:-} in
   --service)
     here=${2%/*}
-    # Without a node PackageKit starts with the files themselves. If it runs already, it needs their copies all the same.
+    # If no node responds, PackageKit starts with the original files. If it is already running, its copies must still be
+    # updated.
     rm -f "$2"
     find_node || [ -d "$here/repos.d" ] || exit
-    # The files may have passwords.
+    # The .repo files may contain passwords.
     mkdir -p "$here" && chmod 700 "$here" && follow && [ -n "$node" ] || exit
     { printf '[main]\nreposdir=%s\n' "$(copies_folders)" && sed '/^reposdir[[:space:]]*=/d' /etc/dnf/dnf.conf; } >"$2"
     ;;

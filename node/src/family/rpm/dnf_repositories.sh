@@ -1,7 +1,8 @@
-# Finds dnf's repositories at a node. They come on standard input as dnf has read them: a section for each, with the values that count in this
-# run. What is to be different in this run goes to standard output, a line `ID KEY VALUE` for each value. The argument is the number of the process
-# that has read them.
-# With IMIRROR_CHECK set, a line on standard error says of each repository whether it just came from a node, and if not, why.
+# Maps dnf's repositories to a node. Standard input holds one section per repository, with its effective settings.
+# Standard output receives one `ID KEY VALUE` line for each setting to change in this run. The argument is the process
+# ID of dnf.
+# If IMIRROR_CHECK is set, a line on standard error reports for each repository whether a node served it, and if not,
+# why.
 set -f
 newline='
 '
@@ -11,7 +12,8 @@ DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
 NODE_DOWNLOADS=15
 
-sections() { # COMMAND: runs it at the end of each
+# Parses standard input and runs COMMAND at the end of each section.
+sections() { # COMMAND
   id=''
   while IFS= read -r line || [ -n "$line" ]; do
     value=''
@@ -52,7 +54,7 @@ sections() { # COMMAND: runs it at the end of each
 
 repository() {
   [ "$enabled" = 1 ] || return 0
-  # A blank ends the ID in our lines.
+  # The output is separated by spaces, so it cannot represent an ID that contains white space.
   case $id in *[[:space:]]*) echo '- direct' && return 0 ;; esac
   [ -n "$an_hour" ] || { an_hour=$(said_within 60) ten_minutes=$(said_within 10); }
   changes='' at=''
@@ -87,7 +89,7 @@ print_changes() {
     change cached "${max_parallel_downloads:-$DEFAULT_DOWNLOADS} $kind $at $own"
     change metalink ''
     change mirrorlist ''
-    # It would measure all servers, and might put another before the node.
+    # `fastestmirror` would time all servers and might rank a mirror above the node.
     [ "$fastestmirror" = 0 ] || change fastestmirror 0
   fi
   [ -z "${IMIRROR_CHECK:-}" ] || echo "imirror: $id $why" >&2
@@ -131,12 +133,13 @@ print_base_urls() { # raise|'' LIMIT list|urls URL MIRROR…
   [ "$count" -gt 0 ] || [ $# = 0 ]
 }
 
-# Sets $original, the URL by which dnf knows the repository, and $own, those by which it is there without a node. Or $why it stays as it is.
+# Sets $original to the URL that identifies the repository in dnf, and $own to its upstream base URLs. Fails, with the
+# reason in $why, if the repository must bypass the cache.
 may_come_from_node() {
   for base in $bases; do
     case $base in "$id="*) baseurl=${base#*=} metalink='' mirrorlist='' ;; esac
   done
-  # A metalink comes before a list, and this before URLs.
+  # A metalink takes precedence over a mirror list, and a mirror list over base URLs.
   list=${metalink:-$mirrorlist}
   IFS=', '
   # shellcheck disable=SC2086
@@ -144,7 +147,7 @@ may_come_from_node() {
   IFS=" $newline"
   own=''
   for url; do
-    # People have written URLs of nodes by hand.
+    # Recover the upstream URL from a node URL that was configured manually.
     case $url in
       http://*/HTTPS///?*) url=https://${url#http://*/HTTPS///} ;;
       http://*:3142/?*.?*/*) url=http://${url#http://*:3142/} ;;
@@ -160,7 +163,8 @@ may_come_from_node() {
   case $gpgcheck$repo_gpgcheck in *1*) ;; *) case " $list $own" in *' https:'*) return 1 ;; esac ;; esac
 }
 
-# The node's answer is kept beside the metadata, a yes for an hour, a no for ten minutes: most runs fetch nothing, and need not wait for it.
+# Succeeds if a recent probe result is stored in dnf's cache directory. A success is valid for an hour, and a failure
+# for ten minutes. Most runs download nothing and should not wait for a probe.
 is_known() {
   case $an_hour in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac
   { IFS= read -r known && IFS= read -r folder && IFS= read -r said && IFS= read -r mirrors; } <"$cachedir/imirror-$id" || return
@@ -175,7 +179,8 @@ remember() {
   [ -n "$cachedir" ] || return 0
   folder=''
   if [ -n "$at" ]; then
-    # dnf has another folder for each place of a repository. With one for both, what came by the node is there without it.
+    # dnf uses a separate cache directory for each repository URL. Link the two, so that files downloaded through the
+    # node remain available without it.
     original_folder=$id-$(digest "$original") folder=$id-$(digest "$at")
     mkdir -p "$cachedir/$original_folder" || return 0
     [ -e "$cachedir/$folder" ] || ln -s "$original_folder" "$cachedir/$folder"
@@ -183,15 +188,17 @@ remember() {
   mkdir -p "$cachedir" && printf '%s\n' "$original" "$folder" "$at" "$own" >"$cachedir/imirror-$id"
 } 2>/dev/null
 
-digest() { # TEXT: as in the names of dnf's folders
+# Prints the hash that dnf uses in the names of its cache directories.
+digest() { # TEXT
   printf %s "$1" | sha256sum | cut -c 1-16
 }
 
-# Does the node get there? Its base URL for the repository is then in $at, and for a list some of its mirrors are in $own.
+# Succeeds if the node can serve the repository. Sets $at to the base URL on the node and, for a mirror list, $own to
+# some of the mirrors.
 ask() {
   if [ -z "$list" ]; then
     why='the repository has no URL'
-    # The first of several may be gone.
+    # Try each base URL, because the first one may be down.
     for url in $own; do ! locate at_node "$url" || ! has_root || return 0; done
     return 1
   fi
@@ -199,23 +206,27 @@ ask() {
   if as_dnf "$place/$query"; then
     own=$(mirrors)
   else
-    # Some lists leave the architecture to the client, which the node does not know.
+    # Some mirror lists leave $basearch for the client to expand, and the node does not know its value.
     at_node "$list" list && as_dnf "$at" || return
     own=$(mirrors) at=''
   fi
   # shellcheck disable=SC2086
   set -- $own
-  # A mirror that is alone may have its packages in folders above the repository. Above a list there is nothing.
+  # If the list has only one mirror, use that mirror's URL. Its packages may be in directories above the repository,
+  # which a list URL cannot address.
   { [ -n "$at" ] && [ $# -gt 1 ]; } || locate at_node "${1:-$list}" || return
   has_root
 }
 
-has_root() { # at $place
+# Succeeds if the node serves a repomd.xml at $place.
+has_root() {
   as_dnf "$place/repodata/repomd.xml$query" || return
   case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
 }
 
-locate() { # AT_NODE URL: where the node has it, in $at, and what is before and behind the path of a file there
+# Maps URL to the node with FUNCTION. Sets $at, and splits it into $place and $query, between which a file path is
+# inserted.
+locate() { # FUNCTION URL
   "$1" "$2" || {
     why="unsupported URL scheme or format: ${2:-no URL}"
     case $2 in *[[:space:]]*) ;; http://?* | https://?*) why=$PRIVATE ;; esac
@@ -225,27 +236,30 @@ locate() { # AT_NODE URL: where the node has it, in $at, and what is before and 
   query=${at#"$place"} place=${place%/}
 }
 
-# Only plain URLs get from a response into dnf's settings. A repository uses three of them, which `print_base_urls` chooses.
+# Prints up to 20 mirrors from the response, accepting only plain URLs because they go into dnf's settings.
+# `print_base_urls` chooses three of them.
 mirrors() {
   printf '%s\n' "$answer" | tr -d '\r' | sed "s/\$basearch/$basearch/" |
     sed -n '/^https\{0,1\}:\/\/[A-Za-z0-9.-]\{1,\}\(:[0-9]\{1,5\}\)\{0,1\}\/[A-Za-z0-9._~%:+/-]*$/p' | sed 20q | tr '\n' ' '
 }
 
-# dnf asks its proxy for everything.
+# Sends a request through the repository's proxy, because dnf uses that proxy for the node too.
 as_dnf() { # URL
   request 10 "$1" "$proxy"
 }
 
-said_within() { # MINUTES: the files in which that is
+# Prints the files with probe results that are newer than MINUTES.
+said_within() { # MINUTES
   [ -n "${IMIRROR_CHECK:-}" ] || find "$cachedir" -maxdepth 1 -name 'imirror-*' -mmin "-$1" 2>/dev/null
   echo .
 }
 
-# These runs need not wait for a node, and the URLs that they show are the servers' own.
+# Succeeds for commands that download nothing or that print URLs. They should not wait for a node, and should show
+# upstream URLs.
 fetches_nothing() { # PROCESS
   [ -z "${IMIRROR_CHECK:-}" ] || return
   words=$(tr '\0' '\n' <"/proc/$1/cmdline" | sed 1d)
-  # Only the first plain word is the command: `check` is a package, too.
+  # Only the first plain word is the subcommand. A later word such as `check` can be a package name.
   case $(printf '%s\n' "$words" | grep -x '[a-z][a-z-]*' | sed q) in
     remove | erase | autoremove | clean | check | mark | repo | repolist | repoinfo | config-manager) ;;
     *) printf '%s\n' "$words" | grep -qxE -e 'installed|--installed|--urls?|--location|--dump-.*|.*%\{(remote_)?location\}.*' ;;

@@ -1,7 +1,8 @@
 
-# --- dnf's settings as its library reads them, for programs that cannot be asked what they have read
+# --- Parses dnf's configuration as libdnf does, for programs that cannot report their effective settings
 
-keys() { # FILE…: sections and `KEY=VALUE`, each value on one line
+# Prints the section headers and `KEY=VALUE` lines, with continuation lines joined.
+keys() { # FILE…
   for file; do [ ! -f "$file" ] || { cat "$file" && echo; }; done |
     sed -e 's/\r$//' -e '/^[[:space:]]*$/d' | sed -e :a -e '$!N;s/\n[[:space:]]\{1,\}/,/;ta' -e 'P;D' |
     sed -e '/^[#;]/d' -e 's/^\(\[[^]]*\]\).*/\1/' -e 's/[[:space:]]*=[[:space:]]*,\{0,1\}/=/' -e 's/[[:space:]]*$//'
@@ -22,7 +23,7 @@ originals() {
   done
 }
 
-# The values of dnf's variables, as commands of sed.
+# Prints sed commands that expand dnf's variables.
 variables() {
   case $(uname -m) in i?86) arch=i386 ;; armv7*) arch=armhfp ;; *) arch=$(uname -m) ;; esac
   release=$(rpm -q --provides --whatprovides 'system-release(releasever)' 2>/dev/null | sed -n 's/^system-release(releasever) = //p')
@@ -33,7 +34,8 @@ variables() {
   } | sed -e 's/[\\&|]/\\&/g' -e 's/^\([A-Za-z0-9_]*\) \(.*\)/s|${\1}|\2|g;s|$\1$|\2|;s|$\1\\([^A-Za-z0-9_]\\)|\2\\1|g/'
 }
 
-# Each repository has the keys of [main], then its own, then those of overrides that match it, which libdnf reads since 0.75. The last counts.
+# Prints each repository with the keys from [main], then its own keys, then those of matching overrides, which libdnf
+# supports since version 0.75. The last value of a key wins.
 read_repositories() {
   defaults=$(main_keys | grep -E '^(gpgcheck|repo_gpgcheck|proxy|username|sslclientcert)=')
   overrides=$(keys /usr/share/dnf5/repos.override.d/*.repo /etc/dnf/repos.override.d/*.repo)

@@ -1,4 +1,4 @@
-# Stands before microdnf in PATH. In this run it reads copies of the .repo files, in which repositories come from a node.
+# The microdnf wrapper. It runs microdnf with temporary copies of the .repo files that point to a node.
 case " $*" in
   *' --setopt=reposdir='* | *' --installroot'* | *' --config'* | *' --releasever'* | *gpgcheck=*) ;;
   *) copies=$("$HERE/dnf-copies" $$ 2>/dev/null) && exec /usr/bin/microdnf --setopt=reposdir="$copies" "$@" ;;

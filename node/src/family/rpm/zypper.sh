@@ -1,5 +1,6 @@
 
-# === zypper: our program of that name lets it read copies of its repositories, and a resolver of libzypp's says where they are
+# === zypper: a wrapper makes zypper read copies of its .repo files, and a libzypp URL resolver points those copies to a
+# node
 
 FAMILIES="$FAMILIES zypper"
 
@@ -17,8 +18,8 @@ zypper_files() {
   done
 }
 
-# PackageKit reads the same copies as zypper. It empties its environment, so a file has to name them: zypp.conf, or where libzypp is new enough to do
-# without, a drop-in.
+# Gives PackageKit the same kind of copies as zypper. PackageKit clears its environment, so their location must be set
+# in a file: zypp.conf, or a drop-in if libzypp is recent enough to run without zypp.conf.
 zypper_for_packagekit() {
   settings=/etc/zypp/zypp.conf
   if [ ! -e "$root$settings" ]; then

@@ -1,7 +1,8 @@
 
-# --- zypper: it lists its repositories, with what protects them. The copy of each repository has more base URLs than one, and libzypp takes the
-# next when one fails: first `plugin:imirror?…`, for which it asks our resolver, then the repository's own. Their text is the same whether a
-# node answers or not: libzypp builds its cache anew when the first URL of a repository is another.
+# --- The zypper wrapper queries zypper for its repositories and their signature settings, and copies the .repo files.
+# Each copy lists `plugin:imirror?…` URLs, which the imirror resolver handles, before the repository's own URLs. libzypp
+# tries the next URL when one fails. The URLs are the same whether or not a node responds, because libzypp rebuilds its
+# cache when the first URL changes.
 
 UNSIGNED='its packages are not signed: only HTTPS protects them'
 RESOLVER=/usr/lib/zypp/plugins/urlresolver/imirror
@@ -9,7 +10,8 @@ newline='
 '
 tab=$(printf '\t')
 
-options() { # ARGUMENTS: what the run is for
+# Parses zypper's arguments. Sets $apart if the run must use the original files.
+options() { # ARGUMENTS
   command='' unchecked='' apart='' is_current='' release='' top=''
   while [ $# -gt 0 ]; do
     case $command$1 in
@@ -30,11 +32,12 @@ options() { # ARGUMENTS: what the run is for
         [ $# -gt 1 ] || return
         shift
         ;;
-      *--no-g* | *--allow-u*) unchecked=yes ;; # zypper takes the beginning of a name for the whole
+      # zypper accepts abbreviated option names.
+      *--no-g* | *--allow-u*) unchecked=yes ;;
       -*) ;;
       *) command=${command:-$1} ;;
     esac
-    # `refresh --services` has services write their repositories.
+    # `refresh --services` makes services rewrite their repositories, so it needs the original files.
     case $command:$1 in ref*:--services | ref*:-s* | ref*:-[!-]*s*) apart=yes ;; esac
     case $1 in --releasever | --installroot) [ $# = 1 ] || shift ;; esac
     shift
@@ -42,12 +45,14 @@ options() { # ARGUMENTS: what the run is for
   top=${top%/}
 }
 
-# libzypp reads the solver's settings there, by the name that we give to the copy.
+# Succeeds if ROOT has no libzypp settings. libzypp looks for solver settings in ROOT under the path of the copied
+# zypp.conf, so it would miss them.
 has_no_settings() { # ROOT
   ! cat "$1"/etc/zypp/zypp.conf "$1"/usr/etc/zypp/zypp.conf "$1"/etc/zypp/zypp.conf.d/* 2>/dev/null | grep -q '^ *[a-z]'
 }
 
-# These read the repositories, and refresh them. What changes the settings of repositories has to have the real ones; so has a shell.
+# Succeeds for subcommands that only read or refresh repositories. Subcommands that edit repositories, and `zypper
+# shell`, need the original files.
 reads_repositories() {
   case $apart$command in
     refresh | ref | install | in | remove | rm | autoremove | arm | removeptf | rmptf | verify | ve | source-install | si | \
@@ -58,11 +63,13 @@ reads_repositories() {
   esac
 }
 
-ask() { # COMMAND…: zypper, for what it says
+# Runs a zypper subcommand and prints its XML output.
+ask() { # COMMAND…
   LC_ALL=C "$program" --non-interactive --xmlout ${top:+--root "$top"} ${release:+--releasever "$release"} "$@" 2>/dev/null </dev/null
 }
 
-# Services write their repositories anew. As far as zypper has not done that for the list, it is done now: the copies belong to none.
+# Stores the list of repositories in $listed. Refreshes the services first if zypper has not done so, because the copied
+# repositories belong to no service and would not be updated.
 list_repositories() {
   listed=$(ask services --with-repos --uri) || return
   [ -z "$is_current" ] || return 0
@@ -78,7 +85,8 @@ list_repositories() {
   done
 }
 
-# For repositories that a node may be asked for: ALIAS, tab, what the resolver is to be asked; in $chosen. Why others stay, in $left.
+# Sets $chosen to one line per cacheable repository: its alias, a tab, and the query for the resolver. Sets $left to the
+# reasons why the other repositories are not cached.
 choose() {
   chosen=$newline left='' services=$newline alias='' bases=$newline$(cat "$HERE/bases" 2>/dev/null)$newline
   while IFS= read -r line; do
@@ -107,19 +115,23 @@ $listed
 END
 }
 
-attribute() { # NAME: its value in $line
+# Prints the value of an XML attribute in $line.
+attribute() { # NAME
   value=${line#*" $1=\""}
   unescape "${value%%\"*}"
 }
 
-unescape() { # TEXT of XML
+# Decodes XML entities.
+unescape() { # TEXT
   case $1 in
     *\&*) printf '%s\n' "$1" | sed -e 's/&lt;/</g' -e 's/&gt;/>/g' -e 's/&quot;/"/g' -e "s/&apos;/'/g" -e 's/&amp;/\&/g' ;;
     *) printf '%s\n' "$1" ;;
   esac
 }
 
-consider() { # url|list URL: the first of a repository counts, and each can keep it as it is
+# Checks one URL of a repository. The first URL is the one sent to the node, but any unsuitable URL excludes the
+# repository.
+consider() { # url|list URL
   case $signed:$2 in
     :https:*) why=$UNSIGNED ;;
     *:http://* | *:https://*)
@@ -137,12 +149,13 @@ consider() { # url|list URL: the first of a repository counts, and each can keep
   leave
 }
 
-leave() { # this repository, for the reason in $why
+# Excludes the current repository from caching, for the reason in $why.
+leave() {
   left=$left$alias:\ $why$newline
   alias=''
 }
 
-# zypper finds passwords that it has saved by the URL.
+# Succeeds if zypper has saved credentials that match the URL.
 has_password() { # URL
   while IFS= read -r saved; do
     case $saved in \[*://*\]) saved=${saved#\[} saved=${saved%%\]*} ;; *) continue ;; esac
@@ -154,9 +167,10 @@ END
   return 1
 }
 
-# --- The copy of the settings
+# --- Copying the configuration
 
-settings() { # [ROOT]: as libzypp puts them together: the first of each name counts
+# Prints the configuration as libzypp merges it. Of several files with the same name, only the first is read.
+settings() { # [ROOT]
   for folder in "$1/etc" "$1/run" "$1/usr/etc"; do
     [ ! -f "$folder/zypp/zypp.conf" ] || { cat "$folder/zypp/zypp.conf" && break; }
   done
@@ -165,13 +179,16 @@ settings() { # [ROOT]: as libzypp puts them together: the first of each name cou
   done | sort -s -u -k 1,1 | while read -r _ file; do echo && cat "$file"; done
 }
 
-setting() { # NAME: its value in the copy
+# Prints the value of a setting in the copied zypp.conf.
+setting() { # NAME
   sed -n "s/^ *$1 *= *//p" "$work/zypp.conf" | tail -n 1
 }
 
-copy_settings() { # into $work; fails if no repository is for a node
+# Copies the configuration into $work. Fails if no repository can be cached.
+copy_settings() {
   list_repositories && choose || return
-  # With another root libzypp reads all of this there, but for most settings; older ones want the same folders here.
+  # With --root, libzypp reads the repositories under that root, but most settings from the host. Older versions need
+  # the same directories in both places.
   mkdir -p "$work/repos.d" "$work/services.d" "$top$work/repos.d" "$top$work/services.d" || return
   settings "$top" >"$top$work/zypp.conf" && settings '' >"$work/zypp.conf" || return
   direct=''
@@ -184,13 +201,14 @@ copy_settings() { # into $work; fails if no repository is for a node
   [ -z "$top" ] || ZYPP_CONF=$work/zypp.conf ask repos | grep -q '<repo '
 }
 
-# libzypp reads there which proxy people have written by hand.
+# Succeeds if the proxy that libzypp reads from /etc/sysconfig/proxy is a node.
 has_node_as_proxy() {
   proxy=$(sed -n 's/^HTTP_PROXY="\{0,1\}\([^"]*\).*/\1/p' /etc/sysconfig/proxy)
   [ -n "$proxy" ] && is_node_by_hand "$proxy"
 } 2>/dev/null
 
-copy_repositories() { # a .repo file
+# Reads a .repo file from standard input and prints the modified copy.
+copy_repositories() {
   alias='' body=''
   while IFS= read -r line || [ -n "$line" ]; do
     case $line in
@@ -217,7 +235,7 @@ copy_repositories() { # a .repo file
 }
 
 copy_repository() {
-  # The line with its alias comes first.
+  # The section header must come first.
   printf '%s' "${body%%"$newline"*}${body:+$newline}"
   [ -z "$alias" ] || printf '%s' "$direct"
   question=${chosen#*"$newline$alias$tab"}
@@ -225,7 +243,8 @@ copy_repository() {
     question=${question%%"$newline"*}
     case $question in
       *=https:*)
-        # The signature of the list may have been waived by hand.
+        # Exclude the repository if package signatures are off and metadata signatures are not explicitly required. The
+        # user may have accepted unsigned metadata.
         if is_off "$pkg" && ! is_on "$repo"; then
           chosen=${chosen%%"$newline$alias$tab"*}$newline${chosen#*"$newline$alias$tab$question$newline"}
           why=$UNSIGNED question=''
@@ -238,7 +257,8 @@ copy_repository() {
   printf '%s' "${body#*"$newline"}"
 }
 
-# libzypp finds out the type of a repository whose settings do not say it, and takes whatever is at a `plugin:` URL for a folder of packages.
+# Prints `type=rpm-md` if the repository is known to have that type. Without an explicit type, libzypp would detect a
+# `plugin:` URL as a plain directory of packages.
 is_rpm_md() {
   if [ ! -e "$top/var/cache/zypp/raw/$alias/repodata/repomd.xml" ]; then
     resolve
@@ -247,26 +267,28 @@ is_rpm_md() {
   echo type=rpm-md
 }
 
-resolve() { # $question, as libzypp will ask it: a URL, in $at
+# Passes $question to the resolver as libzypp would, and stores the resulting URL in $at.
+resolve() {
   at=$(printf 'RESOLVEURL\n%s:%s\n\n' "${question%%=*}" "$(decode "${question#*=}")" | ZYPP_CONF=$work/zypp.conf "$RESOLVER" | tr '\0' '\n' | sed -n 3p)
   at=${at%[?&]proxy=_none_}
 }
 
 base_urls() {
   printf 'baseurl=plugin:imirror?%s\n' "$question"
-  # Packages are fetched over several connections, each from another URL as long as there are some.
+  # libzypp uses a different base URL for each parallel connection if it can, so list the resolver once per connection.
   number=1
   while [ "$number" -lt "${connections:-5}" ]; do
     number=$((number + 1))
     printf ' plugin:imirror?again=%s&%s\n' "$number" "$question"
   done
-  # libzypp looks for a key beside the first URL.
+  # libzypp looks for the signing key under the first base URL, so set the upstream location explicitly.
   case $keys$question in
     url=*) printf 'gpgkey=%s%s/repodata/repomd.xml.key\n' "$(decode "${question#url=}")" "${path:+/${path#/}}" ;;
   esac
 }
 
-encode() { # TEXT, as it can be a value in a URL
+# Percent-encodes TEXT for use as a query parameter.
+encode() { # TEXT
   case $1 in
     *[]%\&[]*) printf '%s\n' "$1" | sed -e 's/%/%25/g' -e 's/&/%26/g' -e 's/\[/%5B/g' -e 's/]/%5D/g' ;;
     *) printf '%s\n' "$1" ;;
@@ -293,7 +315,7 @@ remove_copies() {
   [ -z "$top" ] || rmdir "$top${work%/*}" 2>/dev/null
 }
 
-# --- For the set-up script, and for whoever wants to know
+# --- The `--imirror` report, for the setup script and for troubleshooting
 
 show() {
   printf '%s' "${chosen#"$newline"}" | while IFS=$tab read -r alias question; do
@@ -307,21 +329,24 @@ show() {
   printf '%s' "$left" | sed 's/^/#- /'
 }
 
-# --- For a service that reads repositories by libzypp, and may switch them on and off: its copy, as long as it runs
+# --- Copies for a service that uses libzypp. They exist while the service runs, and the service can enable or disable
+# repositories in them.
 
 enabled() { # ZYPP_CONF
   ZYPP_CONF=$1 LC_ALL=C "$program" --xmlout repos 2>/dev/null </dev/null | sed -n 's/^<repo alias="\([^"]*\)".* enabled="\([01]\)".*/\2 \1/p'
 }
 
-begin_service() { # FILE that the service reads as its settings
-  # systemd runs this again when somebody starts the service that runs already.
+# Creates the copies and writes FILE, which the service reads as its zypp.conf.
+begin_service() { # FILE
+  # systemd runs this again if the service is started while it is already running. Keep the existing copies in that
+  # case.
   [ ! -s "$work/enabled" ] || return 0
-  # Only runs that want something of the service wait: no server is asked for its repositories.
+  # Skip the refresh of repository services, so that starting the service does not wait for any server.
   is_current=yes
   rm -rf "$work"
   mkdir -p "${1%/*}" && mkdir -m 700 "$work" && copy_settings && enabled "$work/zypp.conf" >"$work/enabled" || return
-  # The service works in $work, from where these paths lead to the copies. Scripts of packages see the same file, but run in /, and so change the
-  # real folders.
+  # The service's working directory is $work, so paths under /proc/self/cwd resolve to the copies. Package scripts read
+  # the same file but run in /, so they change the original directories.
   repositories=${repositories:-/etc/zypp/repos.d} real_services=${real_services:-/etc/zypp/services.d}
   mkdir -p "$work${repositories%/*}" "$work${real_services%/*}" && ln -s "$work/repos.d" "$work$repositories" &&
     ln -s "$work/services.d" "$work$real_services" &&
@@ -330,10 +355,11 @@ begin_service() { # FILE that the service reads as its settings
 
 end_service() {
   [ -s "$work/enabled" ] && cd / || return 0
-  # The service often ends because a zypper waits for its lock. These commands touch no package.
+  # The service often exits because a zypper process is waiting for the lock. These commands change no packages, so they
+  # can ignore the lock.
   export ZYPP_READONLY_HACK=1
   enabled "$work/zypp.conf" | grep -vxF -f "$work/enabled" >"$work/changed"
-  # Files that the service has added have none of our URLs.
+  # Keep the files that the service has added. They are the ones without a `plugin:imirror` URL.
   folder=$(settings '' | sed -n 's/^ *reposdir *= *//p' | tail -n 1)
   find "$work/repos.d" -name '*.repo' -newer "$work/enabled" | while IFS= read -r file; do
     [ -e "${folder:=/etc/zypp/repos.d}/${file##*/}" ] || grep -q plugin:imirror "$file" || cp "$file" "$folder"
@@ -370,13 +396,13 @@ if [ -z "$ZYPP_CONF" ] && [ "$(id -u)" = 0 ] && [ -x $RESOLVER ] && [ -s "$HERE/
     remove_copies
   elif [ -n "$top" ]; then
     export ZYPP_CONF="$work/zypp.conf"
-    # No later run would remove what is in another root, which may become an image.
+    # Clean up now. No later run would remove the copies from another root, which may become an image.
     run_and_wait "$program" "$@"
     remove_copies
     exit "$status"
   else
-    # This path leads to the copy only for this process, which becomes zypper. Scripts of packages inherit the variable, and the repositories
-    # and services that they add belong into the real folders.
+    # This path resolves only in the current process, which becomes zypper. Package scripts inherit the variable, but
+    # the repositories and services that they add must go into the original directories.
     ours=/proc/self/task/$$/root$work/zypp.conf
     [ ! -f "$ours" ] || export ZYPP_CONF="$ours"
   fi

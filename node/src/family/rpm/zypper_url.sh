@@ -1,7 +1,8 @@
 
-# --- libzypp runs this for the base URLs `plugin:imirror?url=URL` and `plugin:imirror?list=URL` in the copies that our zypper makes. It names
-# the place at a node, if one has the repository now, and else its own. What it finds out counts for the run, whose folder `ZYPP_CONF` names
-# by a path that is for libzypp's process alone. PackageKit has no variables.
+# --- The URL resolver that libzypp runs for `plugin:imirror?url=URL` and `plugin:imirror?list=URL`. It returns the
+# repository's URL on a node if the node can serve it, and the upstream URL otherwise. Results are cached in the
+# directory of the current run. Only the name of that directory is taken from `ZYPP_CONF`, because the full path
+# resolves only in libzypp's process. PackageKit sets no variables and uses a fixed directory.
 
 folder=${ZYPP_CONF%/*}
 folder=${folder##*/}
@@ -16,12 +17,14 @@ while IFS= read -r line && [ -n "$line" ]; do
 done
 tab=$(printf '\t')
 
-recall() { # the place that was found before
+# Sets $place and $why from an earlier result for the same URL, if there is one.
+recall() {
   while IFS=$tab read -r asked place why; do [ "$asked" != "$url$list" ] || return 0; done <"$folder/places"
   return 1
 } 2>/dev/null
 
-# A node that is gone is not waited for again. One that was there is asked again after a minute, as at a prompt, and when a URL has failed.
+# Sets $node. Once a probe has failed, the rest of the run uses no node. A working node is probed again after a URL has
+# failed, and after a minute, for example when zypper has waited at a prompt.
 choose_node() {
   [ ! -e "$folder/gone" ] || return
   if read -r node <"$folder/node"; then
@@ -41,7 +44,7 @@ has_repository() {
   request 2 "$index" || { [ -z "$code" ] && gets_to "$url$list" && request 10 "$index"; }
 }
 
-# The first of a metalink or a mirror list.
+# Prints the first mirror in the metalink or mirror list.
 find_mirror() {
   { curl -qgfs -m 30 "$list" || timeout 30 wget -q -O - "$list"; } 2>/dev/null | sed 's/[<> ]/\
 /g' | sed -n '/^https\{0,1\}:/{s,repodata/repomd.xml$,,;p;q;}'
@@ -60,7 +63,7 @@ if ! choose_node; then
   use_own
 elif ! recall; then
   if has_repository; then
-    # zypper's proxy may have no way to the node.
+    # zypper's proxy may be unable to reach the node.
     place=$at
     without_proxy
   else

@@ -1,7 +1,8 @@
 """Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.
 
-Adds one key to a file that belongs to somebody else, or takes it out again, to the byte: the file comes by standard input, and goes by standard
-output. Some programs have no folder for settings of others. A key that is there already stays, and so does a file that makes no sense.
+Adds one key to a configuration file that imirror does not own, or removes the key and restores the file byte for byte.
+This is needed for programs that have no drop-in directory. The file is read from standard input and written to standard
+output. It is not edited if the key is already set or the file cannot be parsed.
 """
 import json
 import re
@@ -10,14 +11,14 @@ from typing import Callable, Dict, Iterator, List, NamedTuple, Tuple
 
 
 class Stays(Exception):
-    """The file stays as it is, for this reason."""
+    """The file cannot be edited. The message gives the reason."""
 
 
 # --- Docker's daemon.json
 
 
 def add_mirror(text: str, url: str) -> str:
-    """`registry-mirrors`, which older stores of Docker use for Docker Hub."""
+    """Adds `registry-mirrors`, which Docker's older image stores use for Docker Hub."""
     pair = '"registry-mirrors": ["{}"]'.format(url)
     text = remove_mirror(text, url)
     if not text.strip():
@@ -34,7 +35,7 @@ def add_mirror(text: str, url: str) -> str:
 
 
 def remove_mirror(text: str, url: str) -> str:
-    """Nothing is left of a file that has been made for it."""
+    """Reverts `add_mirror`. Returns an empty string if `add_mirror` created the file."""
     pair = '"registry-mirrors": ["{}"]'.format(url)
     if text == '{\n  ' + pair + '\n}\n':
         return ''
@@ -45,17 +46,19 @@ def remove_mirror(text: str, url: str) -> str:
 
 
 def add_path(text: str, folder: str) -> str:
-    """`config_path` of its CRI plugin, which ignores that where there are `registry.mirrors`."""
+    """Sets `config_path` for the CRI plugin, which ignores that key if `registry.mirrors` is set."""
     code = re.sub(r'^\s*#.*$', '', text, flags=re.MULTILINE)
     if re.search(r'registry\.mirrors', code):
         raise Stays('registry.mirrors is already set, so containerd would ignore config_path')
     line = '  config_path = "{}"\n'.format(folder)
     named = re.search(r'^([ \t]*config_path\s*=\s*)["\'](.*)["\'][ \t]*\n', text, re.MULTILINE)
     if named and named.group(2) == folder:
-        return text  # Of ours, or as good.
+        # The path is already correct, whoever set it.
+        return text
     if named and named.group(2):
         raise Stays('config_path is already set to {}'.format(named.group(2)))
-    if named:  # As `containerd config default` writes it.
+    # `containerd config default` writes an empty value.
+    if named:
         return text[: named.start()] + line + '#imirror# ' + text[named.start() :]
     table = 'io.containerd.cri.v1.images' if re.search(r'^\s*version\s*=\s*3', text, re.MULTILINE) else 'io.containerd.grpc.v1.cri'
     return text + '\n[plugins."{}".registry]\n'.format(table) + line
@@ -71,7 +74,7 @@ def remove_path(text: str, folder: str) -> str:
 
 
 def add_index(text: str, url: str) -> str:
-    """`index-url`, for all users."""
+    """Sets `index-url` in the `[global]` section."""
     text = remove_index(text, url)
     if re.search(r'^[ \t]*(extra[-_])?index[-_]url[ \t]*[=:]', text, re.MULTILINE | re.IGNORECASE):
         raise Stays('a package index is already configured')
@@ -86,14 +89,15 @@ def remove_index(text: str, url: str) -> str:
     return text[len(whole) :] if text.startswith(whole) else text.replace('\nindex-url = ' + url, '', 1)
 
 
-# --- Remotes of Flatpak and OSTree: key files of GLib. Flatpak writes its own anew, without comments, but with keys that it does not know.
+# --- Flatpak and OSTree remotes, which are GLib key files. When Flatpak rewrites its file, it drops comments but keeps
+# unknown keys.
 
 KEPT = 'x-imirror-contenturl='
 OURS = 'mirrorlist=file:///etc/ostree/imirror/'
 
 
 class Remote(NamedTuple):
-    """A remote with a server, and where else it has its contents."""
+    """A remote with its URL and its original `contenturl`, which may be empty."""
 
     name: str
     url: str
@@ -101,7 +105,7 @@ class Remote(NamedTuple):
 
 
 def lines_of(text: str) -> Iterator[Tuple[str, str]]:
-    """Each line, with the name of the remote in whose section it stands."""
+    """Yields each line with the name of the remote whose section contains it, or with an empty name."""
     name = ''
     for line in text.splitlines(True):
         section = re.match(r'\s*\[(.*)\]\s*$', line)
@@ -112,7 +116,7 @@ def lines_of(text: str) -> Iterator[Tuple[str, str]]:
 
 
 def remotes(text: str) -> List[Remote]:
-    """Those that a node can help with."""
+    """Returns the enabled HTTPS remotes that use neither a client certificate nor a proxy."""
     found = {}  # type: Dict[str, Dict[str, str]]
     for name, line in lines_of(text):
         key, equals, value = line.partition('=')
@@ -128,7 +132,7 @@ def remotes(text: str) -> List[Remote]:
 
 
 def add_contents(text: str, *pairs: str) -> str:
-    """`contenturl` of each remote: NAME=FILE, with the list of its servers."""
+    """Points the `contenturl` of remotes to mirror list files. Each pair has the form NAME=FILE."""
     files = dict(pair.split('=', 1) for pair in pairs)
     text = remove_contents(text, *pairs)
     out, begun = [], set()
@@ -143,7 +147,7 @@ def add_contents(text: str, *pairs: str) -> str:
 
 
 def remove_contents(text: str, *pairs: str) -> str:
-    """The same for all remotes that have one of these files."""
+    """Reverts `add_contents` for all remotes that use one of the given files."""
     files = {'contenturl=mirrorlist=file://{}\n'.format(pair.split('=', 1)[1]) for pair in pairs}
     kept = [line for _, line in lines_of(text) if line not in files]
     return ''.join('contenturl=' + line[len(KEPT) :] if line.startswith(KEPT) else line for line in kept)
@@ -163,8 +167,8 @@ EDITS = {
 
 
 def main() -> None:
-    """EDIT VALUE…"""
-    # The rest of the file stays, in any encoding.
+    """Applies the edit named by the first argument, passing it the remaining arguments."""
+    # `surrogateescape` preserves bytes that are not valid UTF-8.
     text = sys.stdin.buffer.read().decode('utf-8', 'surrogateescape')
     try:
         sys.stdout.buffer.write(EDITS[sys.argv[1]](text, *sys.argv[2:]).encode('utf-8', 'surrogateescape'))

@@ -1,8 +1,9 @@
 """Written by imirror; /usr/local/sbin/imirror-setup --undo takes it away.
 
-Container tools, pip, uv, Flatpak and OSTree ask this program at 127.0.0.1 first, because none of them goes on at once when a node is off. It
-sends them to a node for everything that a digest names. The digest itself (of an image's tag, of a file of a Python index) comes from the
-registry or index, by HTTPS: nobody on the network can replace an image or a wheel, and neither can a node.
+The local proxy on 127.0.0.1 for container tools, pip, uv, Flatpak and OSTree, none of which falls back to upstream
+quickly when a node is down. It directs them to a node for all content that is identified by a digest. The digest of an
+image tag or a Python package is fetched from the registry or index over HTTPS, so neither a node nor anyone else on the
+network can replace an image or a wheel.
 """
 import hashlib
 import html
@@ -19,21 +20,21 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Tuple, Union
 from urllib.parse import parse_qs, quote, unquote, urljoin, urlsplit
 
-# Seconds after which a node that says nothing counts as off. A node that hangs accepts connections, too.
+# Timeout in seconds for probing a node. The probe waits for a response, because a hung node still accepts connections.
 NODE_PATIENCE = 1.0
-# Seconds between looks at the nodes: while one answers, and while none does.
+# Seconds between probes while a node is up, and while all nodes are down.
 LOOK_AGAIN, LOOK_FOR_ONE = 1.0, 30.0
-# Seconds that a registry, an index or a node may say nothing within an answer.
+# Read timeout in seconds for responses from registries, indexes and nodes.
 PATIENCE = 20.0
-# Seconds for a connection to the world. A machine without a way out is often not told so.
+# Connect timeout in seconds for upstream. Without internet access, connection attempts often hang instead of failing.
 CONNECT_PATIENCE = 5.0
-# Largest page of an index and largest manifest, in bytes.
+# Maximum sizes of an index page and of a manifest, in bytes.
 PAGE_MAX, MANIFEST_MAX = 64 << 20, 4 << 20
-# Bytes of an OSTree object that have to be here before its answer begins: an answer that breaks off costs the client more than a refusal.
+# Bytes of an OSTree object to buffer before responding. A truncated response costs the client more than an error does.
 BEGINNING = 1 << 18
 REDIRECTS_MAX = 5
 TOKENS_MAX = 1000
-# Connections that are kept for each server.
+# Maximum number of idle connections per server.
 IDLE_MAX = 8
 
 MANIFESTS = ', '.join(
@@ -50,7 +51,7 @@ Headers = Mapping[str, str]
 
 
 class Answer(NamedTuple):
-    """An answer that has come whole."""
+    """A complete HTTP response."""
 
     status: int
     headers: Headers
@@ -61,7 +62,8 @@ class Answer(NamedTuple):
 
 
 def answers(node: str) -> bool:
-    """Does a node answer in time? In another network something else may be there, which answers everything."""
+    """Returns whether a node responds in time. Checks the body, because on another network the address may belong to
+    any server."""
     host, _, port = node.rpartition(':')
     try:
         with socket.create_connection((host.strip('[]'), int(port)), NODE_PATIENCE) as connection:
@@ -73,7 +75,7 @@ def answers(node: str) -> bool:
 
 
 class Nodes:
-    """The nodes that this machine may ask, in order of preference."""
+    """The configured nodes, in order of preference."""
 
     def __init__(self, nodes: List[str]) -> None:
         self.nodes = nodes
@@ -82,7 +84,7 @@ class Nodes:
         self.until = 0.0
 
     def one(self) -> Optional[str]:
-        """The first that answers, as HOST:PORT."""
+        """Returns a node that responds, as HOST:PORT, or None. The result is cached briefly."""
         with self.lock:
             if time.monotonic() > self.until:
                 self.chosen = self.look()
@@ -97,7 +99,7 @@ class Nodes:
         def ask(node: str) -> None:
             there[node] = answers(node)
 
-        # All at once: those that are off cost one wait together.
+        # Probe in parallel, so that the timeouts of several unreachable nodes overlap.
         threads = [threading.Thread(target=ask, args=(node,), daemon=True) for node in self.nodes]
         for thread in threads:
             thread.start()
@@ -106,7 +108,7 @@ class Nodes:
         return next((node for node in self.nodes if there.get(node)), None)
 
     def is_off(self) -> None:
-        """The one that was chosen has said nothing for too long."""
+        """Records that the chosen node has timed out. No node is used until the next probe."""
         with self.lock:
             self.chosen, self.until = None, time.monotonic() + LOOK_FOR_ONE
 
@@ -115,7 +117,7 @@ class Nodes:
 
 
 class Web:
-    """Requests over connections that are kept: a handshake for each page of an index would be felt."""
+    """An HTTP client that reuses connections, because a TLS handshake for every index page would be noticeably slow."""
 
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
@@ -125,7 +127,7 @@ class Web:
         self.has_no_way_out_until = 0.0
 
     def get(self, url: str, headers: Headers, method: str = 'GET', size_max: int = PAGE_MAX) -> Answer:
-        """The answer behind all redirects. An Authorization is for the first host alone."""
+        """Sends a request and follows redirects. The Authorization header is sent only to the first host."""
         sent = dict(headers)
         for _ in range(REDIRECTS_MAX):
             answer = self.once(url, sent, method, size_max)
@@ -141,7 +143,7 @@ class Web:
         raise OSError(f'{url} redirects too many times')
 
     def once(self, url: str, headers: Headers, method: str = 'GET', size_max: int = PAGE_MAX) -> Answer:
-        """One answer, whatever it is."""
+        """Sends a request and returns the response without following redirects."""
         parts = urlsplit(url)
         place = parts.scheme + '://' + parts.netloc
         path = (parts.path or '/') + ('?' + parts.query if parts.query else '')
@@ -161,7 +163,8 @@ class Web:
                 answer = Answer(response.status, response.headers, body)  # type: ignore[arg-type]
             except (OSError, HTTPException) as error:
                 connection.close()
-                if was_kept:  # The server may just have closed it.
+                # The server may have closed the idle connection, so try another one.
+                if was_kept:
                     continue
                 raise OSError(f'{place}: {error}') from error
             with self.lock:
@@ -188,7 +191,8 @@ class Web:
                 if self.nodes.one() is None:
                     raise
                 self.has_no_way_out_until = time.monotonic() + LOOK_FOR_ONE
-        # Through the node's tunnel: whom this machine trusts stays the same.
+        # Upstream is unreachable, so use a CONNECT tunnel through the node. This machine still verifies the
+        # certificate.
         node = self.nodes.one()
         if node is None:
             raise OSError(f'cannot reach {netloc}')
@@ -210,7 +214,8 @@ class Manifest(NamedTuple):
 
 
 def manifest_of(target: str) -> Optional[Manifest]:
-    """What a request names if that is a tag. The registry stands in the path (podman) or in `ns` (containerd); else it is Docker Hub."""
+    """Parses a request for a manifest by tag, or returns None. The registry is in the path (podman) or in the `ns`
+    parameter (containerd), and defaults to Docker Hub."""
     parts = urlsplit(target)
     found = re.match(r'/v2/(?:([^/]*[.:][^/]*)/)?(.+)/manifests/([^:/]+)$', unquote(parts.path))
     if not found:
@@ -220,20 +225,21 @@ def manifest_of(target: str) -> Optional[Manifest]:
 
 
 def challenge_of(headers: Headers) -> Dict[str, str]:
-    """The parameters of `WWW-Authenticate: Bearer realm="…",service="…"`."""
+    """Returns the parameters of `WWW-Authenticate: Bearer realm="…",service="…"`."""
     text = headers.get('WWW-Authenticate') or ''
     return dict(re.findall(r'(\w+)="([^"]*)"', text)) if text.lower().startswith('bearer') else {}
 
 
 class Registries:
-    """Asks registries what a tag names, as anybody may."""
+    """Queries registries anonymously."""
 
     def __init__(self, web: Web) -> None:
         self.web = web
         self.tokens = {}  # type: Dict[Tuple[str, str], Tuple[str, float]]
 
     def ask(self, registry: str, repository: str, rest: str, method: str, accept: str) -> Answer:
-        """A request with an anonymous token if the registry wants one. No redirect is followed for a layer: its place is the answer."""
+        """Sends a request, with an anonymous token if the registry requires one. Redirects for blobs are not followed,
+        because the caller needs their target."""
         host = 'registry-1.docker.io' if registry in ('docker.io', 'index.docker.io') else registry
         url = f'https://{host}/v2/{quote(repository)}/{rest}'
         follow = self.web.once if rest.startswith('blobs/') else self.web.get
@@ -263,7 +269,8 @@ class Registries:
         self.tokens[host, repository] = (str(token), time.monotonic() + seconds * 0.9)
 
     def digest_of(self, wanted: Manifest, accept: str) -> Optional[str]:
-        """By HEAD, which Docker Hub does not count as a pull. Nothing for what only a password opens."""
+        """Resolves a tag with HEAD, which Docker Hub does not count as a pull. Returns None if that fails, as it does
+        for private images."""
         answer = self.ask(wanted.registry, wanted.repository, 'manifests/' + quote(wanted.tag), 'HEAD', accept)
         digest = answer.headers.get('Docker-Content-Digest') or ''
         return digest if answer.status == 200 and re.match('sha256:[0-9a-f]{64}$', digest) else None
@@ -276,17 +283,19 @@ ATTRIBUTE = re.compile(r'''([\w-]+)\s*=\s*("[^"]*"|'[^']*'|[^\s>"']+)''')
 
 
 def led_back(page: str, link: str, hashes: bool) -> str:
-    """A link on a page as it is to stand there: to this program if a digest on the page protects the file, else to its own server."""
+    """Rewrites a link on an index page. It points to this proxy if the page has a digest for the file, and to upstream
+    otherwise."""
     itself = urljoin(page, link)
     parts = urlsplit(itself)
     if not hashes or parts.scheme != 'https' or parts.query or '@' in parts.netloc:
         return itself
-    # From the root: Python makes one slash of three when it resolves relative links.
+    # Use an absolute path, because Python collapses the three slashes when it resolves a relative link.
     return '/HTTPS///' + itself[len('https://') :]
 
 
 def lead_back_json(page: str, content: Any) -> Any:
-    """The same for a page in JSON (PEP 691). A file's metadata is fetched beside it, so that needs a digest, too."""
+    """Rewrites the links of a JSON index page (PEP 691). A file's metadata is fetched from the same location, so it
+    needs a digest too."""
     for file in content['files']:
         about = file.get('core-metadata', file.get('dist-info-metadata'))
         file['url'] = led_back(page, file['url'], bool(file.get('hashes')) and about is not True)
@@ -294,7 +303,7 @@ def lead_back_json(page: str, content: Any) -> Any:
 
 
 def lead_back_html(page: str, text: str) -> str:
-    """The same for a page in HTML (PEP 503); nothing else in it changes."""
+    """Rewrites the links of an HTML index page (PEP 503), and removes any `base` tag after applying it."""
 
     def tag(found: 're.Match[str]') -> str:
         nonlocal page
@@ -320,7 +329,7 @@ def lead_back_html(page: str, text: str) -> str:
 
 
 class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
-    """At 127.0.0.1 alone."""
+    """The proxy server, which listens only on 127.0.0.1."""
 
     daemon_threads = allow_reuse_address = True
     request_queue_size = 128
@@ -333,24 +342,26 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
 
 
 class Handler(BaseHTTPRequestHandler):
-    """A client's connection."""
+    """Handles one client connection."""
 
     protocol_version, disable_nagle_algorithm, timeout = 'HTTP/1.1', True, 120
     server = None  # type: Server  # type: ignore[assignment]
-    # The connection by which the last file of an OSTree repository came.
+    # The connection to the node that served the previous OSTree file, kept for reuse.
     to_node = None  # type: Optional[HTTPConnection]
 
     def handle(self) -> None:
         try:
-            # podman tries TLS first, and goes on by HTTP when it is refused.
+            # podman tries TLS first. Closing the connection makes it fall back to HTTP.
             if self.connection.recv(1, socket.MSG_PEEK) != b'\x16':
                 BaseHTTPRequestHandler.handle(self)
         except OSError:
-            pass  # The client has gone.
+            # The client has disconnected.
+            pass
 
     def do_GET(self) -> None:  # noqa: N802
         path = urlsplit(self.path).path
-        # A web page whose name leads here must not read by its visitor's browser what only this machine may see.
+        # Check the Host header to prevent DNS rebinding, by which a web page could read internal content through this
+        # proxy.
         if urlsplit('//' + (self.headers.get('Host') or 'localhost')).hostname not in ('127.0.0.1', 'localhost'):
             self.reply(403)
         elif path == '/v2/':
@@ -370,7 +381,8 @@ class Handler(BaseHTTPRequestHandler):
     do_HEAD = do_GET  # noqa: N815
 
     def image(self) -> None:
-        """A client that is told 404 asks the registry itself, with its own password if it has one."""
+        """Handles a registry request. A 404 makes the client contact the registry directly, with its own
+        credentials."""
         node = self.server.nodes.one()
         wanted = manifest_of(self.path)
         accept = ', '.join(self.headers.get_all('Accept') or []) or MANIFESTS
@@ -391,8 +403,8 @@ class Handler(BaseHTTPRequestHandler):
         return self.reply(200, answer.body, {'Content-Type': kind, 'Docker-Content-Digest': digest})
 
     def storage(self) -> Optional[str]:
-        """Where the registry itself leads for a layer. podman and containerd stay with whoever gave them the manifest, also when the node has
-        gone since then."""
+        """Returns the URL to which the registry redirects for a blob. podman and containerd request blobs from the
+        server that sent the manifest, even if the node has gone down since."""
         parts = urlsplit(self.path)
         found = re.match(r'/v2/(?:([^/]*[.:][^/]*)/)?(.+)/(blobs/sha256:[0-9a-f]{64})$', unquote(parts.path))
         if not found:
@@ -402,7 +414,7 @@ class Handler(BaseHTTPRequestHandler):
         return answer.headers.get('Location')
 
     def index(self) -> None:
-        """A page of an index, by HTTPS from the index itself."""
+        """Serves an index page, which is fetched directly from the index over HTTPS."""
         page = 'https://' + self.path[len('/HTTPS///') :]
         kept = {name: self.headers[name] for name in ('Accept', 'User-Agent', 'If-None-Match') if self.headers[name]}
         try:
@@ -418,8 +430,9 @@ class Handler(BaseHTTPRequestHandler):
         return self.reply(answer.status, body, about)
 
     def ostree(self) -> None:
-        """A file of an OSTree repository. Passed on: libostree makes a connection for each redirect, and asks for thousands of small files. A file
-        that it is refused here it gets from the server itself, and writes the refusal's body in front of it: so there is none."""
+        """Relays a file of an OSTree repository. Redirects would be slow, because libostree opens a connection for each
+        one and requests thousands of small files. Error responses have no body, because libostree would prepend it to
+        the file that it then fetches from upstream."""
         for connection in (self.to_node, None):
             node = self.server.nodes.one()
             if node is None:
@@ -473,11 +486,12 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(body)
 
     def log_message(self, format: str, *args: Union[str, int]) -> None:  # noqa: A002
-        """Says nothing: the node's log has the requests."""
+        """Disables request logging. The node has its own access log."""
 
 
 def main() -> None:
-    """PORT FILE: the file names the nodes, one a line. `--version` does nothing: everything has been read by then."""
+    """Takes the arguments PORT and FILE, where FILE lists one node per line. `--version` only checks that this program
+    loads."""
     if sys.argv[1:] == ['--version']:
         return
     with open(sys.argv[2]) as file:

@@ -1,4 +1,4 @@
-"""Tests of the programs beside this file: `python3 test_tools.py`."""
+"""Tests for the scripts in this directory. Run them with `python3 test_tools.py`."""
 import json
 import socket
 import subprocess
@@ -37,7 +37,7 @@ branches=a;"""
 
 
 class Keys(unittest.TestCase):
-    """A key that was added is taken out to the byte."""
+    """Removing an added key restores the file byte for byte."""
 
     def both_ways(self, add: Callable[..., str], remove: Callable[..., str], values: Tuple[str, ...], texts: List[str]) -> None:
         for text in texts:
@@ -80,7 +80,7 @@ class Keys(unittest.TestCase):
 
 
 class Servers(unittest.TestCase):
-    """The list of a remote's servers ends with its own, whatever its list of mirrors says."""
+    """A remote's mirror list ends with the remote's own URL, whatever the upstream mirror list contains."""
 
     def test_lists(self) -> None:
         own, near = 'https://one.example.org/repo/', 'http://127.0.0.1:3143/HTTPS///'
@@ -99,7 +99,7 @@ class Servers(unittest.TestCase):
 
 
 class Links(unittest.TestCase):
-    """Only a file that a digest protects comes from a node."""
+    """Only files that are protected by a digest are fetched from a node."""
 
     def test_html(self) -> None:
         page = 'https://index.example.org/simple/a/'
@@ -141,7 +141,7 @@ class Links(unittest.TestCase):
 
 
 class Served(unittest.TestCase):
-    """The program itself, without a node and with one that is played here."""
+    """Tests the running proxy, both without a node and with a mock node."""
 
     def ask(self, nodes: List[str], path: str, host: str = '127.0.0.1:1') -> Tuple[int, Optional[str]]:
         with nearest.Server(0, nodes) as server:
