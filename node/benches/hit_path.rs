@@ -82,7 +82,7 @@ impl Node {
         let class = classify(&url).class;
         let plan = Plan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
         self.runtime.block_on(async {
-            let growing = self.proxy.store.begin(plan).unwrap();
+            let growing = self.proxy.handles().store.begin(plan).unwrap();
             growing.write_at(0, &vec![7; size as usize]).unwrap();
             growing.seal(size).unwrap();
             growing.publish().unwrap();
@@ -197,7 +197,7 @@ fn parse_classify_and_key() -> (Url, KeyHash) {
 
 #[divan::bench]
 fn look_up_hot(bencher: Bencher<'_, '_>) {
-    let (store, key) = (&NODE.proxy.store, NODE.key(SIZES[1]));
+    let (store, key) = (&NODE.proxy.handles().store, NODE.key(SIZES[1]));
     bencher.bench(|| store.lookup_hot(black_box(&key)).unwrap());
 }
 
@@ -207,12 +207,12 @@ fn look_up_hot(bencher: Bencher<'_, '_>) {
 fn look_up_in_the_index(bencher: Bencher<'_, '_>) {
     let node = &*NODE;
     let absent = KeyHash([0x55; 16]);
-    bencher.bench(|| node.runtime.block_on(node.proxy.store.lookup(black_box(absent))).unwrap());
+    bencher.bench(|| node.runtime.block_on(node.proxy.handles().store.lookup(black_box(absent))).unwrap());
 }
 
 #[divan::bench(args = SIZES)]
 fn bytes_ready(bencher: Bencher<'_, '_>, size: u64) {
-    let hot = NODE.proxy.store.lookup_hot(&NODE.key(size)).unwrap();
+    let hot = NODE.proxy.handles().store.lookup_hot(&NODE.key(size)).unwrap();
     bencher.bench(|| hot.blob.ready(black_box(0..size), NODE.clock.now()).unwrap());
 }
 

@@ -83,8 +83,8 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", parts.responder().serve(socket, stopping.clone()));
     }
-    tasks::spawn("idle", parts.proxy.upstreams.clone().close_idle());
-    let store = parts.proxy.store.clone();
+    tasks::spawn("idle", parts.proxy.handles().upstreams.clone().close_idle());
+    let store = parts.proxy.handles().store.clone();
     let (site, generations, leaving) = (parts.site.clone(), parts.generations.clone(), parts.leaving.clone());
     store.set_watcher(Arc::new(peers::Watch { site, generations, leaving }));
     parts.recall_names().await;
@@ -94,7 +94,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         }
         store.reconcile();
     });
-    if let Err(why) = parts.proxy.upstreams.load_roots().await {
+    if let Err(why) = parts.proxy.handles().upstreams.load_roots().await {
         tracing::warn!("downloads over HTTPS will fail: {why}");
     }
     parts.site.start(Arc::new(Duties::new(&parts)), parts.wanted());

@@ -38,8 +38,8 @@ const POPULAR_SHOWN: usize = 20;
 
 impl Operations for Parts {
     fn status(&self) -> Status {
-        let usage = self.proxy.store.usage();
-        let shares = self.proxy.store.shares().into_iter().filter(|(_, bytes)| *bytes > 0);
+        let usage = self.proxy.handles().store.usage();
+        let shares = self.proxy.handles().store.shares().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.address();
         let traffic = self.telemetry.traffic();
         // Update this node's history first, because the site totals below include it.
@@ -81,7 +81,7 @@ impl Operations for Parts {
                 shares: shares.map(|(share, bytes)| (share.word().to_owned(), bytes)).collect(),
             },
             traffic,
-            downloads: self.proxy.downloads.status(self.clock.now()),
+            downloads: self.proxy.handles().downloads.status(self.clock.now()),
             popular: popular.map(|it| Popular { name: it.name, demand: it.demand, copies: it.copies as u64 }).collect(),
             repos,
             helper: self.helper.status(),
@@ -96,11 +96,11 @@ impl Operations for Parts {
     }
 
     fn health(&self) -> Health {
-        let mut unreachable = self.proxy.upstreams.health();
+        let mut unreachable = self.proxy.handles().upstreams.health();
         // A mistyped host name is not a health problem of the node. It still appears in the list of errors.
         unreachable.retain(|(host, fault)| !matches!(fault.cause, Cause::NameNotFound { .. }) || self.is_in_use(host));
         Health {
-            degraded: self.proxy.store.usage().degraded.into_iter().collect(),
+            degraded: self.proxy.handles().store.usage().degraded.into_iter().collect(),
             unreachable: unreachable.into_iter().map(|(host, fault)| format!("{host}: {fault}")).collect(),
         }
         .hidden()
@@ -143,7 +143,7 @@ impl Operations for Parts {
     }
 
     fn reaches<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool> {
-        Box::pin(self.proxy.upstreams.reaches(url))
+        Box::pin(self.proxy.handles().upstreams.reaches(url))
     }
 
     fn follow<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
@@ -167,8 +167,9 @@ impl Operations for Parts {
             let url = self.meant(&url).await?;
             let named = self.repos.resolve(&url);
             let (classified, entry, would) = self.proxy.explain(&named.key).await;
-            let in_memory =
-                |entry: &Entry| self.proxy.store.lookup_hot(&entry.key).is_some_and(|hot| hot.blob.in_memory());
+            let in_memory = |entry: &Entry| {
+                self.proxy.handles().store.lookup_hot(&entry.key).is_some_and(|hot| hot.blob.in_memory())
+            };
             let stored = entry.map(|entry| StoredObject {
                 object: entry.object.to_string(),
                 bytes: entry.size,
@@ -187,6 +188,7 @@ impl Operations for Parts {
             };
             let download = self
                 .proxy
+                .handles()
                 .downloads
                 .status(self.clock.now())
                 .into_iter()
@@ -230,7 +232,7 @@ impl Operations for Parts {
         if let Some(under_way) = verifying.filter(|verify| !verify.finished) {
             return under_way;
         }
-        let store = self.proxy.store.clone();
+        let store = self.proxy.handles().store.clone();
         let begun = Verify { objects_total: store.usage().objects, ..Verify::default() };
         *verifying = Some(begun);
         let shared = self.verifying.clone();
@@ -277,7 +279,7 @@ impl Operations for Parts {
     }
 
     fn begin_drain(&self) -> Drain {
-        self.leaving.begin(&self.proxy.store, &self.proxy.downloads, &self.site)
+        self.leaving.begin(&self.proxy.handles().store, &self.proxy.handles().downloads, &self.site)
     }
 
     fn drain(&self) -> Option<Drain> {

@@ -198,19 +198,22 @@ impl Parts {
 
     /// Returns the one-line status for the service manager.
     pub(super) fn in_a_line(&self) -> String {
-        service::line(&self.proxy.store.usage(), self.proxy.downloads.status(self.clock.now()).len())
+        service::line(
+            &self.proxy.handles().store.usage(),
+            self.proxy.handles().downloads.status(self.clock.now()).len(),
+        )
     }
 
     /// Shuts the node down cleanly: journals unfinished downloads, saves the statistics, notifies the peers and closes
     /// the store.
     pub(super) async fn farewell(self: &Arc<Self>) {
-        self.proxy.downloads.suspend_all().await;
+        self.proxy.handles().downloads.suspend_all().await;
         self.write_names().await;
         self.recorder.record(self.clock.wall(), &self.telemetry.traffic());
         self.talk_of_counts(usize::MAX).await;
         self.site.leave().await;
         self.recorder.write().await;
-        let store = self.proxy.store.clone();
+        let store = self.proxy.handles().store.clone();
         let _ = tasks::blocking("close the store", move || store.close()).await;
         if let Some(log) = self.telemetry.access_log() {
             log.flush();

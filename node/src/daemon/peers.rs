@@ -71,13 +71,13 @@ impl Host for Duties {
     }
 
     fn load(&self) -> Load {
-        let usage = self.proxy.store.usage();
+        let usage = self.proxy.handles().store.usage();
         let free = usage.limit_bytes.saturating_sub(usage.bytes) as f64 / usage.limit_bytes.max(1) as f64;
         Load { load: in_byte(self.busyness.now()), room: in_byte(free), bytes: usage.bytes }
     }
 
     fn share_uplink(&self, nodes: usize) -> bool {
-        self.proxy.upstreams.share(nodes)
+        self.proxy.handles().upstreams.share(nodes)
     }
 
     fn report(&self, question: String) -> BoxFuture<'static, Option<String>> {

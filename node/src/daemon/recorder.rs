@@ -163,7 +163,7 @@ pub(super) async fn keep(parts: Arc<Parts>, mut stopping: watch::Receiver<bool>)
             parts.look_at_site().await;
             parts.events.tell(|| pages::snapshot(&*parts));
         }
-        let losses = parts.proxy.store.index_losses();
+        let losses = parts.proxy.handles().store.index_losses();
         if std::mem::replace(&mut index_losses, losses) != losses {
             let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
             parts.telemetry.failed(parts.clock.now(), "index.redb", &Fault::new(Cause::Disk { detail }));

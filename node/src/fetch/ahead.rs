@@ -17,8 +17,9 @@ const IMPORT_PIECE: usize = 1024 * 1024;
 impl Fetcher {
     /// Returns whether any node in the site has the content that a repository lists at `url`.
     pub async fn is_in_site(&self, url: &Url, promise: Option<&Promise>) -> bool {
-        let (key, wanted) = self.options.meant(url, promise);
-        self.find(&key, &wanted).await.is_some() || self.site.copies_elsewhere(&wanted.key(&key)) > 0
+        let (key, wanted) = self.handles().options.meant(url, promise);
+        self.handles().find(&key, &wanted).await.is_some()
+            || self.handles().site.copies_elsewhere(&wanted.key(&key)) > 0
     }
 
     /// Prefetches the content that a repository lists at `url` into this node's cache.
@@ -26,8 +27,8 @@ impl Fetcher {
     /// # Errors
     /// Fails if no source has the content, if it does not match the expected checksum, or if it cannot be cached.
     pub async fn bring(&self, url: &Url, promise: Option<&Promise>, pace: &Arc<Pace>) -> Result<(), Fault> {
-        let (_, wanted) = self.options.meant(url, promise);
-        let fetch = Fetch::ahead(self.options.repos.resolve(url), wanted, Duration::ZERO, pace);
+        let (_, wanted) = self.handles().options.meant(url, promise);
+        let fetch = Fetch::ahead(self.handles().options.repos.resolve(url), wanted, Duration::ZERO, pace);
         match self.fetch(fetch).await.0 {
             Fetched::Download(download) => {
                 download.stored().await.map(|_| ()).ok_or_else(|| Fault::internal("the download was interrupted"))
@@ -47,18 +48,18 @@ impl Fetcher {
     /// # Errors
     /// Fails if the file does not match `promise`, or cannot be read or cached.
     pub async fn import(&self, url: &Url, promise: &Promise, file: impl Read + Send + 'static) -> Result<(), Fault> {
-        let (key, wanted) = self.options.meant(url, Some(promise));
+        let (key, wanted) = self.handles().options.meant(url, Some(promise));
         // Use a temporary key, because a download of the same content may be in progress.
         let own_key = KeyHash::of(format!("import {key}").as_bytes());
-        let head = packages::stored_head(&http::HeaderMap::new(), self.clock.now());
+        let head = packages::stored_head(&http::HeaderMap::new(), self.handles().clock.now());
         let plan = Plan::new(key.clone(), own_key, wanted.class, head, promise.size);
         let plan = Plan { digest: Some(promise.digest.clone()), ..plan };
-        let entry = store_file(&self.store, plan, file).await?;
-        let linked = self.store.link(&entry, key.key_hash(), key).await;
-        let _ = self.store.remove(entry.key).await;
+        let entry = store_file(&self.handles().store, plan, file).await?;
+        let linked = self.handles().store.link(&entry, key.key_hash(), key).await;
+        let _ = self.handles().store.remove(entry.key).await;
         let linked =
             linked.ok_or_else(|| Fault::internal("the imported file was removed from the cache during the import"))?;
-        self.store.pair(&linked).await;
+        self.handles().store.pair(&linked).await;
         Ok(())
     }
 }

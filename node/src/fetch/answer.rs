@@ -80,11 +80,11 @@ impl Fetcher {
     ) -> Option<Fetched> {
         let is_page = is_page(fetch, &mut received.answer).await;
         let answer = &received.answer;
-        self.upstreams.look_for_block(source, answer, is_page);
+        self.handles().upstreams.look_for_block(source, answer, is_page);
         match answer.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
-                self.store.confirm(&entry, Some(packages::updated(&entry.head, &answer.fields)));
+                self.handles().store.confirm(&entry, Some(packages::updated(&entry.head, &answer.fields)));
                 Some(Fetched::Confirmed)
             }
             StatusCode::OK if is_page => {
@@ -112,7 +112,7 @@ impl Fetcher {
                 // This mirror may be lagging, so try the others. Cached top-level metadata that could not be parsed,
                 // such as a truncated file or a captive portal's page, does not count as newer.
                 Some(Comparison::Older)
-                    if root::place(&fetch.url).is_none() || self.options.generations.knows(&fetch.url) =>
+                    if root::place(&fetch.url).is_none() || self.handles().options.generations.knows(&fetch.url) =>
                 {
                     survey.older.get_or_insert_with(|| (Box::new(received), source.clone()));
                     None
@@ -157,7 +157,7 @@ impl Fetcher {
         if version == Comparison::Same {
             // Save a newly available `ETag` for the next conditional request.
             let news = !entry.head.fields.contains_key(ETAG) && answer.fields.contains_key(ETAG);
-            self.store.confirm(entry, news.then(|| packages::updated(&entry.head, &answer.fields)));
+            self.handles().store.confirm(entry, news.then(|| packages::updated(&entry.head, &answer.fields)));
         }
         Some(version)
     }
@@ -170,8 +170,8 @@ impl Fetcher {
         if let Err(reason) = storable.and(if has_end { Ok(()) } else { Err(NotStored::WithoutEnd) }) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             // The client gets top-level metadata that is not cached, so the cached version's checksums no longer apply.
-            if self.options.generations.knows(&fetch.url) {
-                self.options.generations.forget(&fetch.url);
+            if self.handles().options.generations.knows(&fetch.url) {
+                self.handles().options.generations.forget(&fetch.url);
             }
             return Fetched::unshared(answer);
         }
@@ -182,7 +182,7 @@ impl Fetcher {
                 "206 with content other than the requested range",
             ));
         }
-        let (head, total) = (packages::stored_head(&answer.fields, self.clock.now()), answer.body.length());
+        let (head, total) = (packages::stored_head(&answer.fields, self.handles().clock.now()), answer.body.length());
         let mut download = self.new_download(fetch, head, total, Source::Upstream(Box::new(answer)));
         download.terms.sources.sort_by_key(|other| other != source);
         download.terms.sources.truncate(SOURCES_MAX);
@@ -198,7 +198,7 @@ impl Fetcher {
         // Another source may have started to deliver the same digest while this one was being waited for.
         let is_same = |other: &Arc<Download>| other.plan().digest == download.plan.digest;
         if download.plan.is_exact()
-            && let Some(other) = self.downloads.join(&download.plan.key).filter(is_same)
+            && let Some(other) = self.handles().downloads.join(&download.plan.key).filter(is_same)
         {
             return Fetched::Download(other);
         }
@@ -212,7 +212,7 @@ impl Fetcher {
     /// Streams a complete upstream response to one client without storing it. The reader resumes after a failure and
     /// checks the digest that `fetch` expects.
     pub(crate) fn relay(&self, fetch: &Fetch, answer: Answer) -> Reader {
-        let (head, total) = (packages::stored_head(&answer.fields, self.clock.now()), answer.body.length());
+        let (head, total) = (packages::stored_head(&answer.fields, self.handles().clock.now()), answer.body.length());
         Download::relay(self, self.new_download(fetch, head, total, Source::Upstream(Box::new(answer))))
     }
 
@@ -220,7 +220,8 @@ impl Fetcher {
     pub(super) fn new_download(&self, fetch: &Fetch, head: Head, total: Option<u64>, source: Source) -> NewDownload {
         let (url, digest) = (fetch.url.clone(), fetch.wanted.digest().cloned());
         let plan = Plan { digest, ..Plan::new(url, fetch.key, fetch.wanted.class, head, total) };
-        let mut download = NewDownload::new(plan, source, fetch.sources.clone(), fetch.request_fields(&self.hops));
+        let mut download =
+            NewDownload::new(plan, source, fetch.sources.clone(), fetch.request_fields(&self.handles().hops));
         // A client may request the listed files as soon as it has the top-level metadata. Withhold the last bytes until
         // the node has started to parse it.
         download.terms.hold_back = root::place(&fetch.url).is_some();
@@ -239,10 +240,10 @@ impl Fetcher {
             };
         }
         if survey.is_contradicted {
-            self.contradicted.insert(fetch.key, true);
+            self.handles().contradicted.insert(fetch.key, true);
         }
         // A file that the repository's metadata still lists stays in the cache and is served.
-        let is_kept = fetch.cached.is_some() && self.options.generations.is_named(&fetch.url);
+        let is_kept = fetch.cached.is_some() && self.handles().options.generations.is_named(&fetch.url);
         let gone = survey.gone == survey.asked && survey.gone > 0 && !is_kept;
         if fetch.cached.is_some() && !gone {
             let lacking = || (survey.gone > 0).then(|| Fault::internal("a mirror does not have the file"));
@@ -260,7 +261,7 @@ impl Fetcher {
             (_, Some(page), _) => Fetched::unshared(page),
             // The file is optional, and the top-level metadata was cached without it, so clients have coped with its
             // absence before. Respond with 404 so that they continue instead of giving up.
-            (_, None, Some(fault)) if is_stored(&self.store, root::read_without(&fetch.url)).await => {
+            (_, None, Some(fault)) if is_stored(&self.handles().store, root::read_without(&fetch.url)).await => {
                 tracing::debug!(url = %fetch.url, %fault, "responding with 404, because clients have previously used the repository without this file");
                 let (status, fields) = (StatusCode::NOT_FOUND, HeaderMap::new());
                 let body = "Not Found\n\nUpstream cannot be reached, and it did not have this file before.\n".into();
@@ -274,10 +275,10 @@ impl Fetcher {
     /// Returns whether a new version of this file requires a generation switch instead of being streamed to clients.
     /// This applies to top-level metadata that is already in use or whose signature must be verified.
     pub(super) async fn is_next_root(&self, fetch: &Fetch) -> bool {
-        if self.options.keyring(&fetch.url).is_some() {
+        if self.handles().options.keyring(&fetch.url).is_some() {
             return true;
         }
-        if fetch.cached.is_none() || !self.options.generations.knows(&fetch.url) {
+        if fetch.cached.is_none() || !self.handles().options.generations.knows(&fetch.url) {
             return false;
         }
         // A detached signature must match the version of the metadata that each client has.
@@ -285,13 +286,13 @@ impl Fetcher {
             Signature::Beside(beside) => Some(beside),
             Signature::Within => None,
         });
-        root::names_others(&fetch.url) || is_stored(&self.store, signature).await
+        root::names_others(&fetch.url) || is_stored(&self.handles().store, signature).await
     }
 
     /// Returns whether to keep ignoring an older version that all mirrors serve. If they serve it for long enough,
     /// upstream is assumed to have rolled back.
     pub(crate) fn is_held_back(&self, fetch: &Fetch, entry: &Entry) -> bool {
-        self.held_back.goes_on(fetch.key, Flaw::Older, entry.confirmed_at(), self.clock.now())
+        self.handles().held_back.goes_on(fetch.key, Flaw::Older, entry.confirmed_at(), self.handles().clock.now())
     }
 
     /// Returns whether to keep the cached version after receiving a web page or a broken redirect, which may be
@@ -300,7 +301,8 @@ impl Fetcher {
     fn may_be_no_answer(&self, fetch: &Fetch, source: &Url, answer: &Answer) -> bool {
         let Some(entry) = &fetch.cached else { return false };
         let flaw = if is_by_https(source, answer) { Flaw::OwnPage } else { Flaw::Page };
-        !fetch.wanted.may_change() || self.held_back.goes_on(fetch.key, flaw, entry.confirmed_at(), self.clock.now())
+        !fetch.wanted.may_change()
+            || self.handles().held_back.goes_on(fetch.key, flaw, entry.confirmed_at(), self.handles().clock.now())
     }
 }
 

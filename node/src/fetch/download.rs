@@ -154,7 +154,7 @@ pub struct Download {
 impl Download {
     /// Creates the file and registers the download. Blocks on disk I/O.
     pub(super) fn begin(fetcher: &Fetcher, new: NewDownload) -> Result<(Arc<Self>, Source), NotBegun> {
-        let (store, plan, mut source, mut terms) = (&fetcher.store, new.plan, new.source, new.terms);
+        let (store, plan, mut source, mut terms) = (&fetcher.handles().store, new.plan, new.source, new.terms);
         let is_from_peer = matches!(source, Source::Peer(_));
         // Do not cache a duplicate of a peer's object if that would evict the site's only copy of another object.
         let is_duplicate = is_from_peer && plan.class == Class::Package;
@@ -187,11 +187,11 @@ impl Download {
         if let Source::Upstream(answer) = &mut source {
             answer.body.set_patience(Patience::OF_CLIENTS.stall);
         }
-        let is_crowded = fetcher.downloads.in_progress().len() >= CROWD;
+        let is_crowded = fetcher.handles().downloads.in_progress().len() >= CROWD;
         terms.hold_back |= growing.plan().digest.is_some() || is_crowded;
         let ties = Ties::begin(&source, new.grant, new.object, new.peer_key);
         let download = Self::new(fetcher, growing, terms, ties, &source);
-        fetcher.downloads.in_progress().insert(download.key(), download.clone());
+        fetcher.handles().downloads.in_progress().insert(download.key(), download.clone());
         Ok((download, source))
     }
 
@@ -199,7 +199,7 @@ impl Download {
     pub(super) fn relay(fetcher: &Fetcher, new: NewDownload) -> Reader {
         // The reader handles this like a disk that refuses the content.
         let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
-        let growing = fetcher.store.begin_refused(new.plan, not_stored.clone());
+        let growing = fetcher.handles().store.begin_refused(new.plan, not_stored.clone());
         let download = Self::new(fetcher, growing, Terms { keep: false, ..new.terms }, Ties::default(), &new.source);
         let _ = download.outcome.set(Err(not_stored));
         Reader::of_response(download, new.source)
@@ -209,7 +209,7 @@ impl Download {
         Arc::new(Self {
             fetcher: fetcher.clone(),
             terms,
-            started: fetcher.clock.now(),
+            started: fetcher.handles().clock.now(),
             outcome: OnceLock::new(),
             ties: Mutex::new(ties),
             news: Notify::new(),
@@ -269,7 +269,7 @@ impl Download {
         let mut fields = self.terms.fields.clone();
         fields.extend(question.fields.clone());
         let request = Request::new(Method::GET, url.clone(), fields);
-        let answer = self.fetcher.upstreams.fetch_known(request, version.digest.is_some()).await?;
+        let answer = self.fetcher.handles().upstreams.fetch_known(request, version.digest.is_some()).await?;
         let part = resume::part(version, question, url.host(), answer.status, &answer.fields, same_source)?;
         Ok((answer, part))
     }
@@ -291,7 +291,7 @@ impl Download {
         if let Some(grant) = &mut self.ties.lock().grant {
             grant.progressed();
         }
-        let time = self.fetcher.clock.now().since(self.started);
+        let time = self.fetcher.handles().clock.now().since(self.started);
         let trickles = time >= TRICKLE_AFTER && self.growing.present_bytes() < TRICKLE * time.as_secs();
         self.trickles.store(trickles, Ordering::Relaxed);
     }
@@ -389,7 +389,7 @@ impl Download {
         if let Some(on_complete) = self.terms.on_complete.as_ref().filter(|_| self.terms.keep) {
             on_complete(outcome.as_ref());
         }
-        let mut in_progress = self.fetcher.downloads.in_progress();
+        let mut in_progress = self.fetcher.handles().downloads.in_progress();
         // A newer download may have the key by now.
         if in_progress.get(&self.key()).is_some_and(|other| Arc::ptr_eq(other, self)) {
             in_progress.remove(&self.key());

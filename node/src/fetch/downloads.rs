@@ -146,21 +146,21 @@ impl Fetcher {
     /// # Errors
     /// Fails if the cached object cannot be read.
     pub async fn here(&self, key: &KeyHash, known: Option<ObjectId>) -> Result<Local, Fault> {
-        let announcement = self.downloads.0.announcements.lock().get(key).cloned();
+        let announcement = self.handles().downloads.0.announcements.lock().get(key).cloned();
         if let Some(mut end) = announcement {
             // The sender never sends, so this returns when it is dropped.
             let _ = end.changed().await;
         }
-        if let Some(download) = self.downloads.join_in_progress(key).await
+        if let Some(download) = self.handles().downloads.join_in_progress(key).await
             && (known.is_none() || known == download.expected())
         {
             return Ok(Local::Growing(Box::new(download.reader())));
         }
-        let Some(entry) = self.store.lookup(*key).await? else { return Ok(Local::Nothing) };
+        let Some(entry) = self.handles().store.lookup(*key).await? else { return Ok(Local::Nothing) };
         if known.is_some_and(|known| known != entry.object) {
             return Ok(Local::Nothing);
         }
-        let blob = self.store.open_blob(&entry).await?;
+        let blob = self.handles().store.open_blob(&entry).await?;
         Ok(Local::Stored(entry, blob))
     }
 }

@@ -27,14 +27,14 @@ impl Fetcher {
     /// Purges content that upstream has deleted or changed from all nodes, including this one.
     pub(crate) async fn forget_in_site(&self, what: What) {
         let _ = self.forget_here(&what, Duration::ZERO, message::Cause::Gone).await;
-        self.site.tell_gone(what);
+        self.handles().site.tell_gone(what);
     }
 
     /// Returns whether a peer's copy, last revalidated `age` ago, is covered by a later purge order.
     pub(super) fn is_forgotten(&self, url: &Url, name: KeyHash, theirs: &Url, age: Duration) -> bool {
-        match self.site.is_forgotten(&[name, url.key_hash()], theirs.as_str(), age) {
+        match self.handles().site.is_forgotten(&[name, url.key_hash()], theirs.as_str(), age) {
             Some(message::Cause::Purged) => true,
-            Some(message::Cause::Gone) => !self.options.generations.is_named(url),
+            Some(message::Cause::Gone) => !self.handles().options.generations.is_named(url),
             None => false,
         }
     }
@@ -44,8 +44,8 @@ impl Fetcher {
     /// # Errors
     /// Fails if the cache cannot be read or updated.
     pub(crate) async fn forget_here(&self, what: &What, age: Duration, cause: message::Cause) -> Result<u64, Fault> {
-        let until = self.clock.now().before(age);
-        let generations = self.options.generations.clone();
+        let until = self.handles().clock.now().before(age);
+        let generations = self.handles().options.generations.clone();
         let goes = move |entry: &Entry| {
             entry.confirmed_at() <= until && (cause == message::Cause::Purged || !generations.is_named(&entry.url))
         };
@@ -55,19 +55,19 @@ impl Fetcher {
                 if cause == message::Cause::Purged {
                     // An operator's purge applies to the content under all its URLs. In contrast, a file that one
                     // mirror has deleted may still exist on another.
-                    keys = self.store.with_other_names(keys).await?.into_iter().collect();
+                    keys = self.handles().store.with_other_names(keys).await?.into_iter().collect();
                     // Running downloads of the content must not be cached either. Their readers can still finish.
-                    keys.iter().for_each(|key| self.downloads.disown(key));
+                    keys.iter().for_each(|key| self.handles().downloads.disown(key));
                 }
                 // Count the object once, however many keys it had.
-                self.store.remove_where(keys, goes).await.map(|removed| removed.min(1))
+                self.handles().store.remove_where(keys, goes).await.map(|removed| removed.min(1))
             }
             What::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
                 if cause == message::Cause::Purged {
-                    self.downloads.disown_below(prefix);
+                    self.handles().downloads.disown_below(prefix);
                 }
-                self.store.remove_prefix(prefix.to_owned(), goes).await
+                self.handles().store.remove_prefix(prefix.to_owned(), goes).await
             }
         }
     }

@@ -148,7 +148,7 @@ pub(super) async fn side_requests(download: Arc<Download>) {
             let fetched = {
                 let (download, gap) = (download.clone(), gap.clone());
                 tasks::on_own_thread("side request", async move {
-                    download.fetcher.downloads.unless_stopping(&download, fetch_aside(&download, gap)).await
+                    download.fetcher.handles().downloads.unless_stopping(&download, fetch_aside(&download, gap)).await
                 })
                 .await
             };
@@ -187,7 +187,7 @@ async fn fetch_aside(download: &Download, gap: Range<u64>) -> Result<(), Fault> 
 
 async fn write_aside(download: &Download, mut source: Source, gap: Range<u64>) -> Result<(), Fault> {
     let mut at = gap.start;
-    while let Some(chunk) = source.chunk(Some(&download.fetcher.telemetry)).await? {
+    while let Some(chunk) = source.chunk(Some(&download.fetcher.handles().telemetry)).await? {
         let fits = chunk.len().min(usize::try_from(gap.end - at).unwrap_or(usize::MAX));
         let is_new = download.growing.write_at(at, &chunk[..fits])?;
         at += fits as u64;

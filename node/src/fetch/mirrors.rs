@@ -58,11 +58,11 @@ impl Fetcher {
                 && let Some((_, length)) = self.head(fetch).await
                 && length == entry.size
             {
-                self.store.confirm(entry, None);
+                self.handles().store.confirm(entry, None);
                 return Fetched::Confirmed;
             }
-            let partial = left_over(&self.store, fetch).await;
-            let sources = in_order(&self.upstreams, &fetch.sources);
+            let partial = left_over(&self.handles().store, fetch).await;
+            let sources = in_order(&self.handles().upstreams, &fetch.sources);
             survey.asked = sources.len();
             let ask = |source: Url| {
                 let partial = partial.clone();
@@ -94,8 +94,9 @@ impl Fetcher {
 
     /// Sends a HEAD request to the first source. Returns the response and the file's length if it succeeds.
     async fn head(&self, fetch: &Fetch) -> Option<(Answer, u64)> {
-        let request = Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_fields(&self.hops));
-        let answer = self.upstreams.fetch(request).await.ok()?;
+        let request =
+            Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_fields(&self.handles().hops));
+        let answer = self.handles().upstreams.fetch(request).await.ok()?;
         let length = answer.fields.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?;
         (answer.status == StatusCode::OK && !packages::is_web_page(&answer.fields)).then_some((answer, length))
     }
@@ -110,28 +111,28 @@ impl Fetcher {
     ) -> Result<Received, Fault> {
         // If a cached version can be served, do not wait for a host that is known to be down.
         if fetch.cached.is_some()
-            && let Some(fault) = self.upstreams.down(source)
+            && let Some(fault) = self.handles().upstreams.down(source)
         {
             return Err(fault);
         }
         let send = |more: HeaderMap| {
-            let mut fields = fetch.request_fields(&self.hops);
+            let mut fields = fetch.request_fields(&self.handles().hops);
             fields.extend(more);
             let mut request = Request::new(Method::GET, source.clone(), fields);
             match fetch.caching {
                 Caching::Repository { .. } => {
-                    self.upstreams.fetch_known(request, fetch.wanted.digest().is_some()).boxed()
+                    self.handles().upstreams.fetch_known(request, fetch.wanted.digest().is_some()).boxed()
                 }
                 Caching::Rfc9111(_) => {
                     // The response may turn out to be uncacheable, and is then passed through.
                     request.patience.stall = PASSED_STALL;
-                    self.upstreams.send(request).boxed()
+                    self.handles().upstreams.send(request).boxed()
                 }
             }
         };
-        let asked_at = self.clock.now();
+        let asked_at = self.handles().clock.now();
         let received = |partial, answer| {
-            let exchange = Exchange { asked_at, answered_at: self.clock.now() };
+            let exchange = Exchange { asked_at, answered_at: self.handles().clock.now() };
             Received { answer, partial, exchange }
         };
         if let Some(growing) = partial {
@@ -164,13 +165,14 @@ impl Fetcher {
 
     /// Like [`Self::fetch_for_one`], but also returns the source that responded.
     pub(super) async fn first_response(&self, fetch: &Fetch, method: &Method) -> Result<(Answer, Url), Fault> {
-        let fields = fetch.request_fields(&self.hops);
+        let fields = fetch.request_fields(&self.handles().hops);
         let mut last = Fault::internal("no source is available for this file");
         let ask = |url: Url| {
             let request = Request::new(method.clone(), url.clone(), fields.clone());
-            async move { (self.upstreams.fetch(request).await, url) }.boxed()
+            async move { (self.handles().upstreams.fetch(request).await, url) }.boxed()
         };
-        let mut answers = InTurn::new(HEAD_START, in_order(&self.upstreams, &fetch.sources).into_iter().map(ask));
+        let mut answers =
+            InTurn::new(HEAD_START, in_order(&self.handles().upstreams, &fetch.sources).into_iter().map(ask));
         while let Some((answer, url)) = answers.next().await {
             match answer {
                 Ok(answer) if answer.status.is_server_error() => {

@@ -30,7 +30,6 @@ pub(crate) mod tests;
 mod transfer;
 mod write_buffer;
 
-use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -161,15 +160,12 @@ struct Inner {
     copies: Arc<Limiter>,
 }
 
-impl Deref for Fetcher {
-    type Target = Handles;
-
-    fn deref(&self) -> &Handles {
+impl Fetcher {
+    /// Returns the store, the site and the other components that requests use.
+    pub fn handles(&self) -> &Handles {
         &self.0.handles
     }
-}
 
-impl Fetcher {
     pub fn new(handles: Handles) -> Self {
         let copies = Arc::new(Limiter::new(handles.options.copy_rate));
         handles.store.set_aside(handles.options.generations.bytes());

@@ -125,7 +125,7 @@ impl<'a> MultiSource<'a> {
     }
 
     fn ask(&mut self, id: RequestId, peer: NodeId, bytes: Range<u64>) {
-        let site = &self.download.fetcher.site;
+        let site = &self.download.fetcher.handles().site;
         if self.requests.is_empty() {
             self.download.set_source(Hierarchy::Sibling(&site.name_of(peer)).to_string());
         }
@@ -155,7 +155,7 @@ impl<'a> MultiSource<'a> {
         match brought {
             Some(Ok(chunk)) => {
                 let bytes = request.at..request.at + chunk.len() as u64;
-                self.download.fetcher.telemetry.received_from_peers(chunk.len() as u64);
+                self.download.fetcher.handles().telemetry.received_from_peers(chunk.len() as u64);
                 let written = self.download.growing.write_at(bytes.start, &chunk)?;
                 self.download.news.notify_waiters();
                 hasher.written(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;

@@ -34,14 +34,14 @@ impl Fetcher {
         }
         // A package normally never changes under its name. But this node would not notice a rebuild if it lacks the
         // metadata that the peer has, or if it cannot store metadata.
-        let lacks_metadata = offer.described.digest.is_some() || self.store.is_degraded();
+        let lacks_metadata = offer.described.digest.is_some() || self.handles().store.is_degraded();
         if !(fetch.wanted.may_change() || fetch.insist || lacks_metadata) {
             return false;
         }
         let facts = Facts { unconfirmed_for: offer.confirmed_age, immutable: false, lifetime: None };
         let class = if fetch.wanted.may_change() { Class::MutableMetadata } else { Class::Package };
         let demand = Demand { revalidate: fetch.insist, ..Demand::default() };
-        packages::decide(class, Some(facts), demand, &self.options.freshness) != Reuse::Serve
+        packages::decide(class, Some(facts), demand, &self.handles().options.freshness) != Reuse::Serve
     }
 
     /// Sends upstream a conditional request for a peer's version of the content.
@@ -51,17 +51,17 @@ impl Fetcher {
         copy: Version<'a>,
     ) -> BoxFuture<'a, Revalidation> {
         async move {
-            if fetch.sources.iter().all(|source| self.upstreams.down(source).is_some()) {
+            if fetch.sources.iter().all(|source| self.handles().upstreams.down(source).is_some()) {
                 return Revalidation::Unconfirmed;
             }
-            self.telemetry.revalidated();
+            self.handles().telemetry.revalidated();
             let can_be_confirmed =
                 fetch.trusts_dates || !fetch.wanted.may_change() || tells_versions_apart(copy.fields);
             let mut conditional = fetch.clone();
             if can_be_confirmed {
                 conditional.fields.extend(conditions(copy.fields));
             }
-            let asked_at = self.clock.now();
+            let asked_at = self.handles().clock.now();
             let request = tokio::time::timeout(STALE_AFTER, self.first_response(&conditional, &Method::GET));
             let Ok(Ok((answer, source))) = request.await else { return Revalidation::Unconfirmed };
             let theirs = Version { fields: &answer.fields, total: answer.body.length(), digest: None };
@@ -78,7 +78,7 @@ impl Fetcher {
                     Revalidation::Unconfirmed
                 }
                 StatusCode::OK => {
-                    let exchange = Exchange { asked_at, answered_at: self.clock.now() };
+                    let exchange = Exchange { asked_at, answered_at: self.handles().clock.now() };
                     let received = Received { answer, partial: None, exchange };
                     Revalidation::Outdated(self.judge(fetch, &source, received, &mut Survey::default()).await)
                 }

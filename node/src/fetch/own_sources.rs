@@ -31,7 +31,8 @@ pub(super) fn own_sources_after(url: &Url) -> Duration {
 impl Fetcher {
     /// Returns whether `joiner` names a source that the fetch `joined` will not try.
     pub(super) fn has_other_source(&self, joiner: &Fetch, joined: &Fetch) -> bool {
-        let is_tried = |source| self.options.all_sources(&joined.url, joined.sources.clone()).contains(source);
+        let is_tried =
+            |source| self.handles().options.all_sources(&joined.url, joined.sources.clone()).contains(source);
         joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
     }
 
@@ -64,7 +65,7 @@ impl Fetcher {
         let (fetcher, mut own, has_joined) = (self.clone(), fetch.clone(), leader.is_none());
         let work = leader.map(|leader| {
             async move {
-                own.sources = fetcher.options.all_sources(&own.url, std::mem::take(&mut own.sources));
+                own.sources = fetcher.handles().options.all_sources(&own.url, std::mem::take(&mut own.sources));
                 leader.finish(fetcher.fetch_from_mirrors(&own, &mut Survey::default()).await);
             }
             .boxed()
@@ -77,7 +78,7 @@ impl Fetcher {
     pub(super) fn overtake_silent_peer<'a>(&'a self, fetch: Fetch) -> BoxFuture<'a, Fetched> {
         async move {
             tokio::time::sleep(own_sources_after(&fetch.url)).await;
-            if fetch.cached.is_none() && !self.downloads.has(&fetch.key) {
+            if fetch.cached.is_none() && !self.handles().downloads.has(&fetch.key) {
                 let fetched = self.fetch_from_mirrors(&fetch, &mut Survey::default()).await;
                 if matches!(fetched, Fetched::Download(_) | Fetched::Unshared(..)) && fetched.has_content() {
                     return fetched;

@@ -52,7 +52,7 @@ impl Download {
         tokio::select! {
             biased;
             () = self.until(|| self.is_read().then_some(())) => {}
-            () = pace.keep(bytes, || self.fetcher.downloads.clients_download()) => {}
+            () = pace.keep(bytes, || self.fetcher.handles().downloads.clients_download()) => {}
         }
     }
 }

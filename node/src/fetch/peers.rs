@@ -142,7 +142,7 @@ impl Fetcher {
                 };
             };
             let demand = Demand { revalidate: fetch.insist, ..Demand::default() };
-            let decision = self.decide(&fetch.wanted, Some(&entry), demand);
+            let decision = self.handles().decide(&fetch.wanted, Some(&entry), demand);
             fetch.cached = Some(entry);
             if decision == Reuse::Serve {
                 return Ok(Fetched::Confirmed);
@@ -155,15 +155,15 @@ impl Fetcher {
     async fn fetch_from_peers(&self, fetch: &Fetch) -> Result<Fetched, Permission> {
         // If only one node has the object, let the coordinator choose the source, because other nodes may be requesting
         // it at the same time.
-        let is_sole = self.site.plan(&fetch.key).is_sole();
-        let known = if is_sole { VecDeque::new() } else { candidates(&self.site, fetch.names()) };
+        let is_sole = self.handles().site.plan(&fetch.key).is_sole();
+        let known = if is_sole { VecDeque::new() } else { candidates(&self.handles().site, fetch.names()) };
         let mut turns = Turns { key: fetch.key, known, follows: FOLLOWED_MAX };
         let (mut broken, mut announcement) = (None, None);
         loop {
             if turns.known.is_empty() {
-                announcement.get_or_insert_with(|| self.downloads.announce(fetch.key));
+                announcement.get_or_insert_with(|| self.handles().downloads.announce(fetch.key));
             }
-            match turns.next(&self.site, broken).await {
+            match turns.next(&self.handles().site, broken).await {
                 Ok(candidate) => {
                     if let Some((source, mut offer)) = self.open_at_peer(fetch, &candidate).await {
                         if self.needs_revalidation(fetch, &offer) {
@@ -190,20 +190,20 @@ impl Fetcher {
     /// Revalidates the cached version using a peer's recent or pending revalidation. Otherwise returns the lease to
     /// revalidate it with upstream.
     async fn confirm_with_site(&self, fetch: &Fetch) -> Result<Fetched, Permission> {
-        let Some(entry) = fetch.cached.as_ref().filter(|_| !self.site.is_alone()) else {
+        let Some(entry) = fetch.cached.as_ref().filter(|_| !self.handles().site.is_alone()) else {
             return Err(Permission::default());
         };
-        let freshness = &self.options.freshness;
+        let freshness = &self.handles().options.freshness;
         let window = if fetch.wanted.may_change() { freshness.metadata } else { freshness.package };
         let age = match (&fetch.ahead, window) {
             (Some(ahead), _) => ahead.age,
             (None, Window::For(window)) if !fetch.insist => window,
             _ => Duration::ZERO,
         };
-        match self.site.confirm(&fetch.key, age).await {
+        match self.handles().site.confirm(&fetch.key, age).await {
             Confirmation::Ask(asking) => Err(Permission { asking: Some(asking), ..Permission::default() }),
             Confirmation::Known { version, age, .. } if Some(version) == version_name(&entry.head.fields) => {
-                self.store.confirm_as_of(entry, self.clock.now().before(age));
+                self.handles().store.confirm_as_of(entry, self.handles().clock.now().before(age));
                 Ok(Fetched::Confirmed)
             }
             // A peer has received a different version from upstream, so fetch it from that peer.
@@ -226,16 +226,16 @@ impl Fetcher {
     /// upstream.
     pub(crate) async fn fetch_only_from_peers(&self, fetch: &Fetch) -> Option<Arc<Download>> {
         // Metadata that must be verified has to be fetched together with its signature.
-        if self.options.keyring(&fetch.url).is_some() {
+        if self.handles().options.keyring(&fetch.url).is_some() {
             return None;
         }
-        for candidate in candidates(&self.site, fetch.names()) {
+        for candidate in candidates(&self.handles().site, fetch.names()) {
             let got = match self.open_at_peer(fetch, &candidate).await {
                 Some((source, offer)) => self.accept_offer(fetch, &candidate, source, offer).await,
                 None => None,
             };
             // Another request may have started the download in the meantime.
-            if let Some(download) = got.or_else(|| self.downloads.join(&fetch.key)) {
+            if let Some(download) = got.or_else(|| self.handles().downloads.join(&fetch.key)) {
                 return Some(download);
             }
         }
@@ -244,8 +244,8 @@ impl Fetcher {
 
     /// Returns the first peer that offers the content, and its offer, without transferring the body.
     pub(crate) async fn head_from_peers(&self, fetch: &Fetch) -> Option<(NodeId, Offer)> {
-        for candidate in candidates(&self.site, fetch.names()) {
-            let offer = self.site.head(candidate.peer, &candidate.name, candidate.patience).await;
+        for candidate in candidates(&self.handles().site, fetch.names()) {
+            let offer = self.handles().site.head(candidate.peer, &candidate.name, candidate.patience).await;
             if let Some(offer) = offer.filter(|offer| self.will_do(fetch, &candidate.name, offer)) {
                 return Some((candidate.peer, offer));
             }
@@ -255,11 +255,12 @@ impl Fetcher {
 
     /// Replicates the object with this key from a peer. Returns whether it is now cached locally.
     pub async fn copy(&self, key: KeyHash, from: NodeId) -> bool {
-        if self.store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
+        if self.handles().store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
             return true;
         }
         let range = 0..u64::MAX;
-        let Some((mut source, offer)) = self.site.get(from, &key, Known::Nothing, range, FIRST_BYTE).await else {
+        let Some((mut source, offer)) = self.handles().site.get(from, &key, Known::Nothing, range, FIRST_BYTE).await
+        else {
             return false;
         };
         source.limit(self.0.copies.clone());
@@ -267,7 +268,7 @@ impl Fetcher {
         if self.is_forgotten(&url, key, &url, offer.confirmed_age) {
             return false;
         }
-        let Named { sources, .. } = self.options.repos.resolve(&url);
+        let Named { sources, .. } = self.handles().options.repos.resolve(&url);
         let wanted = classify(&url).wanted();
         let fetch = Fetch { key, ..Fetch::new(Named { key: url, sources }, wanted) };
         let mut copy = self.download_from_peer(&fetch, key, source, offer);
@@ -295,7 +296,7 @@ impl Fetcher {
         let download = self.start(download).ok()?;
         if !is_sure && download.stored().await.is_none() {
             // A mismatch in a peer's copy does not mean that upstream contradicts the checksum.
-            self.contradicted.remove(&fetch.key);
+            self.handles().contradicted.remove(&fetch.key);
             return None;
         }
         Some(download)
@@ -303,7 +304,7 @@ impl Fetcher {
 
     async fn open_at_peer(&self, fetch: &Fetch, candidate: &Candidate) -> Option<(PeerSource, Offer)> {
         let Candidate { peer, name, patience, .. } = candidate;
-        let got = self.site.get(*peer, name, Known::Nothing, 0..u64::MAX, *patience).await;
+        let got = self.handles().site.get(*peer, name, Known::Nothing, 0..u64::MAX, *patience).await;
         got.filter(|(_, offer)| self.will_do(fetch, name, offer))
     }
 
@@ -316,9 +317,9 @@ impl Fetcher {
 
     fn download_from_peer(&self, fetch: &Fetch, peer_key: KeyHash, source: PeerSource, offer: Offer) -> NewDownload {
         let mut download = self.new_download(fetch, offer.described.head, offer.total, Source::Peer(Box::new(source)));
-        download.terms.sources = in_order(&self.upstreams, &fetch.sources);
+        download.terms.sources = in_order(&self.handles().upstreams, &fetch.sources);
         download.plan.digest = download.plan.digest.or(offer.described.digest);
-        download.plan.confirmed_at = Some(self.clock.now().before(offer.confirmed_age));
+        download.plan.confirmed_at = Some(self.handles().clock.now().before(offer.confirmed_age));
         NewDownload { object: offer.object, peer_key: Some(peer_key), ..download }
     }
 }
@@ -418,7 +419,7 @@ impl Download {
         if !self.plan().class.is_ours() {
             return None;
         }
-        let site = &self.fetcher.site;
+        let site = &self.fetcher.handles().site;
         // The holder of the download lease must not follow another node.
         let follows = if self.ties.lock().grant.is_some() { 0 } else { FOLLOWED_MAX };
         let mut turns = Turns { key: self.key(), known: candidates(site, [self.key()]), follows };
@@ -469,7 +470,12 @@ impl Download {
 
     async fn open_candidate(&self, candidate: &Candidate, part: &Range<u64>) -> Option<(PeerSource, Offer)> {
         let known = self.ties.lock().known();
-        let got = self.fetcher.site.get(candidate.peer, &candidate.name, known, part.clone(), candidate.patience).await;
+        let got = self
+            .fetcher
+            .handles()
+            .site
+            .get(candidate.peer, &candidate.name, known, part.clone(), candidate.patience)
+            .await;
         got.filter(|(_, offer)| self.is_same_version(offer))
     }
 
@@ -490,7 +496,8 @@ impl Download {
         }
         // Gossip may not have reported yet that the download's own peer has the content.
         let own = self.peer().map(|peer| Candidate::named(peer, self.key_at(peer)));
-        for candidate in own.into_iter().chain(candidates(&self.fetcher.site, [self.key(), self.plan().url.key_hash()]))
+        for candidate in
+            own.into_iter().chain(candidates(&self.fetcher.handles().site, [self.key(), self.plan().url.key_hash()]))
         {
             if tried.len() < PEERS_MAX
                 && tried.insert(candidate.peer)
@@ -517,7 +524,7 @@ impl Download {
 
     /// Returns the peers that have the complete object, starting with `first` and then best first.
     pub(super) fn holders(&self, first: NodeId) -> Vec<protocol::Source> {
-        let mut holders = self.fetcher.site.plan(&self.key()).sources;
+        let mut holders = self.fetcher.handles().site.plan(&self.key()).sources;
         let known = holders.iter().find(|holder| holder.peer == first).copied();
         let first = known.unwrap_or(protocol::Source { peer: first, hedge_after: FIRST_BYTE / 2 });
         // Replication is not urgent, so it uses only one peer.

@@ -45,10 +45,10 @@ impl Fetcher {
     /// Joins the pending fetch or the download of the same content. If there is none, registers `fetch` and also
     /// returns its leader.
     pub(crate) fn enter(&self, fetch: &Fetch) -> (Waiter, Option<Leader>) {
-        let mut table = self.downloads.0.pending.lock();
+        let mut table = self.handles().downloads.0.pending.lock();
         // A download enters its table before its fetch leaves this one, so no request misses both.
         if !table.contains_key(&fetch.key)
-            && let Some(download) = self.downloads.join(&fetch.key)
+            && let Some(download) = self.handles().downloads.join(&fetch.key)
         {
             let (fetch, outcome) = (Arc::new(fetch.clone()), watch::channel(Some(Fetched::Download(download))).1);
             return (Waiter { fetcher: self.clone(), joined: Some(fetch.clone()), fetch, outcome }, None);
@@ -58,7 +58,7 @@ impl Fetcher {
 
     /// Like [`Self::enter`], but shares the fetch only with requests that use the same `slot`, and joins no download.
     pub(crate) fn enter_as(&self, slot: KeyHash, fetch: &Fetch) -> (Waiter, Option<Leader>) {
-        self.enter_locked(&mut self.downloads.0.pending.lock(), slot, fetch)
+        self.enter_locked(&mut self.handles().downloads.0.pending.lock(), slot, fetch)
     }
 
     fn enter_locked(
@@ -104,17 +104,17 @@ impl Leader {
         let (fetcher, fetch) = (&self.fetcher, &self.fetch);
         match &fetch.caching {
             Caching::Rfc9111(other) => {
-                let is_growing = fetcher.downloads.has(&fetch.key);
-                let stored = fetcher.store.lookup(fetch.key).await.unwrap_or_default();
+                let is_growing = fetcher.handles().downloads.has(&fetch.key);
+                let stored = fetcher.handles().store.lookup(fetch.key).await.unwrap_or_default();
                 is_growing || stored.is_some_and(|entry| Some(entry.confirmed_at()) > other.confirmed_at)
             }
             Caching::Repository { looked_at, damaged } => {
                 // Metadata that must be signed is looked up by the code that checks the signature.
-                let needs_signature = fetcher.options.keyring(&fetch.url).is_some();
-                if fetch.cached.is_some() || *looked_at == Some(fetcher.store.revealed()) || needs_signature {
+                let needs_signature = fetcher.handles().options.keyring(&fetch.url).is_some();
+                if fetch.cached.is_some() || *looked_at == Some(fetcher.handles().store.revealed()) || needs_signature {
                     return false;
                 }
-                let found = fetcher.find(&fetch.url, &fetch.wanted).await;
+                let found = fetcher.handles().find(&fetch.url, &fetch.wanted).await;
                 found.is_some_and(|entry| Some(entry.object) != *damaged)
             }
         }
@@ -123,7 +123,7 @@ impl Leader {
 
 impl Drop for Leader {
     fn drop(&mut self) {
-        self.fetcher.downloads.0.pending.lock().remove(&self.slot);
+        self.fetcher.handles().downloads.0.pending.lock().remove(&self.slot);
     }
 }
 

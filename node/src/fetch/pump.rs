@@ -43,7 +43,8 @@ impl Fetcher {
     pub fn start(&self, new_download: NewDownload) -> Result<Arc<Download>, NotBegun> {
         // Starting does not block if the first chunk of a new download stays in memory and nothing has to be evicted.
         let is_new = new_download.taken_up.is_none() && matches!(new_download.source, Source::Upstream(_));
-        let waits_for_no_disk = is_new && new_download.plan.total.is_some_and(|total| self.store.is_ready_for(total));
+        let waits_for_no_disk =
+            is_new && new_download.plan.total.is_some_and(|total| self.handles().store.is_ready_for(total));
         let begin = || {
             let url = new_download.plan.url.clone();
             // Log only at info level, because the store reports a disk failure itself.
@@ -88,7 +89,7 @@ impl Fetcher {
 
 /// Runs the download until it is committed or the node shuts down. A panic fails only this download.
 async fn run(download: Arc<Download>, source: Source) -> Result<Arc<Entry>, Fault> {
-    let downloads = &download.fetcher.downloads;
+    let downloads = &download.fetcher.handles().downloads;
     let outcome = AssertUnwindSafe(downloads.unless_stopping(&download, fetch(&download, source)));
     match outcome.catch_unwind().await {
         Ok(Some(outcome)) => outcome,
@@ -111,7 +112,7 @@ async fn fetch(download: &Arc<Download>, source: Source) -> Result<Arc<Entry>, F
         let url = download.terms.sources.get(attempts.source);
         if let Some(url) = url.filter(|_| download.peer().is_none()) {
             tracing::warn!(url = %download.plan().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
-            download.fetcher.upstreams.distrust(url, &fault);
+            download.fetcher.handles().upstreams.distrust(url, &fault);
         }
         // Restart at the next source only if no reader has received bytes, because versions must not be mixed.
         attempts.source += 1;

@@ -167,7 +167,7 @@ impl Relay {
         let host = self.host().into();
         let ended_early = Fault::new(Cause::Truncated { host, detail: "the rest of the file did not arrive".into() });
         let Some(Connection { source, offset, .. }) = &mut self.connection else { return Err(ended_early) };
-        let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.telemetry);
+        let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.handles().telemetry);
         loop {
             let chunk = match source {
                 // A peer that is still downloading the content reports for a long time that it is waiting.
@@ -248,7 +248,7 @@ impl Relay {
         let fault =
             Fault::new(Cause::WrongDigest { host: self.host().into(), expected: expected.to_string().into(), got });
         if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
-            self.download.fetcher.upstreams.distrust(&url, &fault);
+            self.download.fetcher.handles().upstreams.distrust(&url, &fault);
             if let Some(on_complete) = &self.download.terms.on_complete {
                 on_complete(Err(&fault));
             }

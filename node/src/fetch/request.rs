@@ -219,9 +219,9 @@ impl Fetcher {
     pub(crate) fn fetch_now<'a>(&'a self, fetch: &'a mut Fetch) -> BoxFuture<'a, Fetched> {
         async move {
             if fetch.wanted.digest().is_some() {
-                fetch.sources = self.options.all_sources(&fetch.url, std::mem::take(&mut fetch.sources));
+                fetch.sources = self.handles().options.all_sources(&fetch.url, std::mem::take(&mut fetch.sources));
             }
-            let from_site = if self.options.keyring(&fetch.url).is_some() {
+            let from_site = if self.handles().options.keyring(&fetch.url).is_some() {
                 // Signed metadata must come from the same source as its signature.
                 Err(Permission::default())
             } else {

@@ -69,12 +69,12 @@ impl Fetcher {
 
     async fn request_other_content(&self, fetch: &Fetch, other: &OtherContent) -> Fetched {
         if fetch.cached.is_some() {
-            self.telemetry.revalidated();
+            self.handles().telemetry.revalidated();
         }
         let Some(source) = fetch.sources.first() else {
             return Fetched::Failed(Fault::internal("no source is available for this file"));
         };
-        match self.fetch_from_mirror(fetch, source, left_over(&self.store, fetch).await).await {
+        match self.fetch_from_mirror(fetch, source, left_over(&self.handles().store, fetch).await).await {
             Ok(received) => self.judge_for_all(fetch, other, received).await,
             Err(fault) => Fetched::Failed(fault),
         }
@@ -84,14 +84,14 @@ impl Fetcher {
     pub(crate) async fn forget_shared(&self, url: &Url) {
         let key = url.key_hash();
         let _shelf = self.0.shelf.lock().await;
-        for pending in self.downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
+        for pending in self.handles().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
             if let Caching::Rfc9111(other) = &pending.fetch.caching {
                 other.is_overtaken.store(true, Ordering::Relaxed);
             }
         }
-        self.downloads.disown(&key);
+        self.handles().downloads.disown(&key);
         // Removing the variant list makes all variants unreachable.
-        let _ = self.store.remove(key).await;
+        let _ = self.handles().store.remove(key).await;
     }
 
     /// Evaluates an upstream response according to RFC 9111.
@@ -136,16 +136,16 @@ impl Fetcher {
             return Fetched::Confirmed;
         }
         let _shelf = self.0.shelf.lock().await;
-        let known = self.store.lookup(entry.key).await.unwrap_or_default();
+        let known = self.handles().store.lookup(entry.key).await.unwrap_or_default();
         if other.is_overtaken.load(Ordering::Relaxed) || known.is_none_or(|known| known.object != entry.object) {
             return Fetched::Completed;
         }
         if let Err(reason) = storable {
             tracing::debug!(url = %fetch.url, ?reason, "removing the file from the cache because it is no longer cacheable");
-            let _ = self.store.remove(entry.key).await;
+            let _ = self.handles().store.remove(entry.key).await;
             return Fetched::Completed;
         }
-        self.store.confirm(entry, Some(head));
+        self.handles().store.confirm(entry, Some(head));
         Fetched::Confirmed
     }
 
@@ -169,7 +169,7 @@ impl Fetcher {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             let replaced = status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
             if fetch.cached.is_some() && replaced && !fetch.is_personal() {
-                let _ = self.store.remove(fetch.key).await;
+                let _ = self.handles().store.remove(fetch.key).await;
             }
             if let Some(growing) = taken_up {
                 drop_partial(growing).await;
@@ -191,13 +191,13 @@ impl Fetcher {
             drop_partial(growing).await;
             return Fetched::Completed;
         }
-        if self.downloads.has(&key) {
+        if self.handles().downloads.has(&key) {
             return unshared(answer);
         }
         let head = Head { status, fields: rules::kept_fields(&answer.fields, exchange) };
         let plan = Plan::new(fetch.url.clone(), key, Class::Other, head, answer.body.length());
         *other.own_fields.lock() = rules::own_fields(&answer.fields);
-        let (source, fields) = (Source::Upstream(Box::new(answer)), fetch.request_fields(&self.hops));
+        let (source, fields) = (Source::Upstream(Box::new(answer)), fetch.request_fields(&self.handles().hops));
         self.begin(NewDownload { taken_up, ..NewDownload::new(plan, source, fetch.sources.clone(), fields) })
     }
 
@@ -205,7 +205,7 @@ impl Fetcher {
     async fn place(&self, fetch: &Fetch, fields: &HeaderMap) -> Result<KeyHash, Fault> {
         let url_key = fetch.url.key_hash();
         let names = rules::names(fields).unwrap_or_default();
-        let list = self.store.lookup(url_key).await?;
+        let list = self.handles().store.lookup(url_key).await?;
         let known = list.as_ref().and_then(|list| Variants::read(&list.head));
         if names.is_empty() && known.is_none() {
             return Ok(url_key);
@@ -216,17 +216,17 @@ impl Fetcher {
             Variants::admit(known, &fetch.url, &fetch.fields, &names, generation);
         let head = variants.head();
         match list.filter(|_| had_list) {
-            Some(list) => self.store.confirm(&list, Some(head)),
+            Some(list) => self.handles().store.confirm(&list, Some(head)),
             None => {
                 // A running download of a response without variants would overwrite the variant list.
-                self.downloads.disown(&url_key);
+                self.handles().downloads.disown(&url_key);
                 // The variant list is stored in the headers of an empty object.
                 let plan = Plan::new(fetch.url.clone(), url_key, Class::Other, head, Some(0));
-                store_file(&self.store, plan, std::io::empty()).await?;
+                store_file(&self.handles().store, plan, std::io::empty()).await?;
             }
         }
         for key in superfluous {
-            let _ = self.store.remove(key).await;
+            let _ = self.handles().store.remove(key).await;
         }
         Ok(key)
     }

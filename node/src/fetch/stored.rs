@@ -96,16 +96,17 @@ impl Fetcher {
                 Ok(entry) => entry,
                 Err(fault) => {
                     if is_promised && matches!(fault.cause, Cause::WrongDigest { .. }) {
-                        fetcher.contradicted.insert(key, false);
+                        fetcher.handles().contradicted.insert(key, false);
                     }
                     return;
                 }
             };
-            fetcher.contradicted.remove(&key);
+            fetcher.handles().contradicted.remove(&key);
             if let Some(before) = before.as_ref().filter(|before| before.object == entry.object) {
-                confirm_again(&fetcher.store, entry, &before.head);
+                confirm_again(&fetcher.handles().store, entry, &before.head);
             }
-            let reading = fetcher.options.generations.arrived(&entry.url, entry.object.0, entry.digest.as_ref());
+            let reading =
+                fetcher.handles().options.generations.arrived(&entry.url, entry.object.0, entry.digest.as_ref());
             let is_found_by_content = entry.digest.as_ref().and_then(Digest::content_key).is_some();
             if reading.is_none() && !is_found_by_content {
                 return;
@@ -113,7 +114,7 @@ impl Fetcher {
             let (fetcher, entry) = (fetcher.clone(), entry.clone());
             tasks::spawn("landed", async move {
                 if has_both_names {
-                    fetcher.store.pair(&entry).await;
+                    fetcher.handles().store.pair(&entry).await;
                 }
                 if let Some(reading) = reading {
                     fetcher.read_metadata(&entry, reading).await;
@@ -124,7 +125,7 @@ impl Fetcher {
 
     /// Parses a cached object if it is metadata that has not been parsed yet.
     pub(crate) async fn learn(&self, url: &Url, entry: &Arc<Entry>) {
-        if let Some(reading) = self.options.generations.arrived(url, entry.object.0, entry.digest.as_ref()) {
+        if let Some(reading) = self.handles().options.generations.arrived(url, entry.object.0, entry.digest.as_ref()) {
             self.read_metadata(entry, reading).await;
         }
     }
@@ -132,17 +133,17 @@ impl Fetcher {
     /// Parses cached metadata, and then any package indexes that it lists and that are already cached.
     pub(crate) fn read_metadata<'a>(&'a self, entry: &'a Arc<Entry>, reading: Reading) -> BoxFuture<'a, ()> {
         async move {
-            let Ok(blob) = self.store.open_blob(entry).await else { return };
-            let now = self.clock.now();
+            let Ok(blob) = self.handles().store.open_blob(entry).await else { return };
+            let now = self.handles().clock.now();
             let read = tasks::blocking("read metadata", move || reading.read(blob.reader(), now)).await;
             match read.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
-                    self.store.set_aside(self.options.generations.bytes());
+                    self.handles().store.set_aside(self.handles().options.generations.bytes());
                     for list in listed {
                         let wanted = classify(&list.url).wanted().promised(&list.promise);
-                        let Some(entry) = self.find(&list.url, &wanted).await else { continue };
+                        let Some(entry) = self.handles().find(&list.url, &wanted).await else { continue };
                         // The index may have come from another mirror.
-                        self.options.generations.learn_place(&entry.url, entry.digest.as_ref());
+                        self.handles().options.generations.learn_place(&entry.url, entry.digest.as_ref());
                         self.learn(&list.url, &entry).await;
                     }
                 }
@@ -150,7 +151,7 @@ impl Fetcher {
                     tracing::warn!(url = %entry.url, %error, "cannot parse the metadata; serving it unchanged");
                     let detail = format!("cannot parse the metadata; serving it unchanged: {error}");
                     let fault = Fault::malformed(entry.url.authority(), detail);
-                    self.telemetry.failed(now, entry.url.as_str(), &fault);
+                    self.handles().telemetry.failed(now, entry.url.as_str(), &fault);
                 }
             }
         }

@@ -61,7 +61,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
     let download = async {
         let dir = tempfile::tempdir().unwrap();
         let (fetcher, content) = (fetcher_in(&dir), vec![7; 300_000]);
-        let answer = answer(&fetcher.upstreams, &content).await;
+        let answer = answer(&fetcher.handles().upstreams, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, held) = mpsc::channel::<()>();
         let holding = tasks::blocking("hold", move || held.recv());
@@ -109,7 +109,7 @@ async fn late_side_request_does_not_overwrite_received_bytes() {
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let patience = Patience { connect: LONG, head: LONG, stall: LONG };
     let request = Request { method: Method::GET, url: url.clone(), fields: HeaderMap::new(), body: None, patience };
-    let upstreams = fetcher.upstreams.clone();
+    let upstreams = fetcher.handles().upstreams.clone();
     let fetched = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
     assert_eq!(asked(&mut main).await, None);
@@ -185,10 +185,10 @@ async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_in(&dir);
     let (go_on, wait) = mpsc::channel();
-    fetcher.store.set_watcher(Arc::new(BusyDisk(Mutex::new(wait))));
+    fetcher.handles().store.set_watcher(Arc::new(BusyDisk(Mutex::new(wait))));
     let mut begun = Vec::new();
     for file in 0..FILES {
-        let answer = answer(&fetcher.upstreams, format!("file {file}").as_bytes()).await;
+        let answer = answer(&fetcher.handles().upstreams, format!("file {file}").as_bytes()).await;
         let (url, total) = (answer.url.clone(), answer.body.length());
         let (class, head) = (Class::Package, Head { status: StatusCode::OK, fields: HeaderMap::new() });
         let plan = Plan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };

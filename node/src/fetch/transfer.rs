@@ -98,7 +98,7 @@ impl Transfer {
     /// stays open, because the server may stall for everyone and may not support ranges.
     async fn next(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
         let is_peer = matches!(self.source, Source::Peer(_));
-        let mut chunk = pin!(self.source.chunk(Some(&download.fetcher.telemetry)));
+        let mut chunk = pin!(self.source.chunk(Some(&download.fetcher.handles().telemetry)));
         if is_peer {
             return chunk.await;
         }

@@ -108,7 +108,7 @@ async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
     let form = form(&asked.fields).unwrap_or(HTML);
     // The JSON and HTML pages are cached separately, so that neither replaces the other.
     let key = if form == JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.name(&asked.url)?;
-    let (store, fetcher) = (&proxy.store, &proxy.fetcher);
+    let (store, fetcher) = (&proxy.handles().store, &proxy.fetcher);
     let wanted = Wanted { class: Class::MutableMetadata, which: Which::Current };
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
     let named = Named { key, sources: vec![asked.url.clone()] };
@@ -169,7 +169,7 @@ async fn bring(proxy: &Proxy, fetch: &Fetch, form: &'static str) -> Fetched {
         Err(fault) => return failed(fault),
     };
     if let (StatusCode::NOT_MODIFIED, Some(entry)) = (answer.status, &cached) {
-        proxy.store.confirm(entry, None);
+        proxy.handles().store.confirm(entry, None);
         return Fetched::Confirmed;
     }
     if answer.status.is_server_error() || answer.status == StatusCode::TOO_MANY_REQUESTS {
@@ -186,7 +186,7 @@ async fn bring(proxy: &Proxy, fetch: &Fetch, form: &'static str) -> Fetched {
 }
 
 async fn ask(proxy: &Proxy, fetch: &Fetch, form: &'static str, more: HeaderMap) -> Result<Answer, Fault> {
-    let mut fields = fetch.request_fields(&proxy.hops);
+    let mut fields = fetch.request_fields(&proxy.handles().hops);
     fields.insert(ACCEPT, HeaderValue::from_static(form));
     // Compression shrinks an index page to about a tenth of its size.
     fields.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
@@ -194,7 +194,7 @@ async fn ask(proxy: &Proxy, fetch: &Fetch, form: &'static str, more: HeaderMap) 
     let url =
         fetch.sources.first().cloned().ok_or_else(|| Fault::internal("the page does not belong to a package index"))?;
     let request = Request::new(Method::GET, url, fields);
-    proxy.upstreams.fetch(request).await
+    proxy.handles().upstreams.fetch(request).await
 }
 
 /// Reads a whole response, rewrites the page's links to point to this node, and records the checksums that it lists.
@@ -213,7 +213,7 @@ async fn led_back(proxy: &Proxy, mut answer: Answer, private_to: Option<Url>) ->
         page::lead_back(&text, &url, private_to.as_ref()).map_err(|excess| over_limit(excess.to_string()))
     });
     let page = page.await.map_err(|panic| Fault::internal(panic.to_string()))??;
-    proxy.options.generations.learn_files(page.digests);
+    proxy.handles().options.generations.learn_files(page.digests);
     Ok(SmallAnswer { status: answer.status, fields, body: Bytes::from(page.text), via: answer.via.to_string() })
 }
 
@@ -235,7 +235,7 @@ fn over_limit(detail: String) -> Fault {
 /// Caches a page for use while its index is down, if it is cacheable and there is enough disk space.
 async fn keep(proxy: &Proxy, fetch: &Fetch, page: &SmallAnswer) -> Option<Arc<Entry>> {
     packages::storable(&fetch.url, page.status, &page.fields).ok()?;
-    let head = packages::stored_head(&page.fields, proxy.clock.now());
+    let head = packages::stored_head(&page.fields, proxy.handles().clock.now());
     let plan = Plan::new(fetch.url.clone(), fetch.key, fetch.wanted.class, head, Some(page.body.len() as u64));
-    store_file(&proxy.store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
+    store_file(&proxy.handles().store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
 }

@@ -26,7 +26,7 @@ const PAGE_MAX: usize = 1024 * 1024;
 impl Prefetcher {
     /// Returns whether packages should be prefetched from configured repositories before any client uses them.
     pub(super) fn wants_configured(&self) -> bool {
-        !self.0.config.prepopulate.is_empty() && self.0.fetcher.options.repos.names().next().is_some()
+        !self.0.config.prepopulate.is_empty() && self.0.fetcher.handles().options.repos.names().next().is_some()
     }
 
     /// Loads the metadata of each configured repository. If clients already use some of its metadata, discovery is
@@ -36,15 +36,15 @@ impl Prefetcher {
             return;
         }
         let fetcher = &self.0.fetcher;
-        for name in fetcher.options.repos.names() {
+        for name in fetcher.handles().options.repos.names() {
             for _ in 0..MIRRORS_MAX {
-                if !fetcher.options.repos.mirrors(name).is_empty() {
+                if !fetcher.handles().options.repos.mirrors(name).is_empty() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            let Ok(base) = fetcher.options.repos.named(name, "/") else { continue };
-            let (now, outlooks) = (self.0.clock.now(), fetcher.options.generations.outlooks());
+            let Ok(base) = fetcher.handles().options.repos.named(name, "/") else { continue };
+            let (now, outlooks) = (self.0.clock.now(), fetcher.handles().options.generations.outlooks());
             let is_below = |outlook: &&Outlook| outlook.url.as_str().starts_with(base.key.as_str());
             let used: Vec<_> = outlooks.iter().filter(is_below).filter(|outlook| is_in_use(outlook, now)).collect();
             for outlook in &used {
@@ -111,10 +111,10 @@ impl Prefetcher {
 
     /// Returns the subdirectories of `folder`, if the first mirror serves a directory listing for it.
     async fn folders(&self, name: &str, folder: &str) -> Option<Vec<String>> {
-        let named = self.0.fetcher.options.repos.named(name, &format!("/{folder}")).ok()?;
+        let named = self.0.fetcher.handles().options.repos.named(name, &format!("/{folder}")).ok()?;
         let (url, fields) = (named.sources.into_iter().next()?, HeaderMap::new());
         let request = Request::new(Method::GET, url, fields);
-        let mut answer = self.0.fetcher.upstreams.fetch(request).await.ok()?;
+        let mut answer = self.0.fetcher.handles().upstreams.fetch(request).await.ok()?;
         let (page, end) = answer.body.read(PAGE_MAX).await;
         end.ok()?;
         let folders = folders_in(&String::from_utf8_lossy(&page));
@@ -123,11 +123,11 @@ impl Prefetcher {
 
     /// Loads the top-level metadata at `path` if it exists, and returns whether it does.
     async fn meet(&self, name: &str, path: &str) -> bool {
-        let Ok(root) = self.0.fetcher.options.repos.named(name, &format!("/{path}")) else { return false };
+        let Ok(root) = self.0.fetcher.handles().options.repos.named(name, &format!("/{path}")) else { return false };
         if let Err(fault) = self.0.snapshots.refresh(&root.key, SITE_REMEMBERS, &self.0.pace).await {
             tracing::info!(url = %root.key, %fault, "cannot determine whether this file belongs to a configured repository");
         }
-        let is_there = self.0.fetcher.options.generations.knows(&root.key);
+        let is_there = self.0.fetcher.handles().options.generations.knows(&root.key);
         if is_there {
             self.take_in(&root.key).await;
         }
@@ -136,13 +136,13 @@ impl Prefetcher {
 
     /// Marks top-level metadata as in use and loads its package indexes.
     async fn take_in(&self, root: &Url) {
-        self.0.fetcher.options.generations.note_asked(root, self.0.clock.now());
+        self.0.fetcher.handles().options.generations.note_asked(root, self.0.clock.now());
         self.begin(root).await;
     }
 
     /// Downloads an initial set of package indexes for `root`, unless one of its indexes has already been parsed.
     pub(super) async fn begin(&self, root: &Url) {
-        for list in to_begin_with(root, self.0.fetcher.options.generations.unread(root), ARCH) {
+        for list in to_begin_with(root, self.0.fetcher.handles().options.generations.unread(root), ARCH) {
             if let Err(fault) = self.0.snapshots.refresh_list(&list, &self.0.pace).await {
                 tracing::info!(url = %list.url, %fault, "cannot prefetch a package index");
             }

@@ -65,7 +65,7 @@ impl Importing {
         if !folder.is_absolute() {
             return Err(format!("{} is not an absolute path", folder.display()));
         }
-        let outlooks = fetcher.options.generations.outlooks();
+        let outlooks = fetcher.handles().options.generations.outlooks();
         let looked = tasks::blocking("look for packages", move || {
             let files = files_below(&folder)?;
             let count = files.values().map(Vec::len).sum::<usize>();
@@ -116,8 +116,8 @@ type Targets = Vec<(Url, Promise)>;
 async fn take(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Result<bool, String> {
     let mut refusal = "no repository in use lists this file with this size".to_owned();
     for (url, promise) in targets.iter().filter(|(_, promise)| promise.size == Some(candidate.size)) {
-        let (key, classified) = fetcher.options.meant(url, Some(promise));
-        if fetcher.find(&key, &classified).await.is_some() {
+        let (key, classified) = fetcher.handles().options.meant(url, Some(promise));
+        if fetcher.handles().find(&key, &classified).await.is_some() {
             return Ok(false);
         }
         let path = candidate.path.clone();

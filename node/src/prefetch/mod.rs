@@ -118,7 +118,7 @@ impl Prefetcher {
 
     /// Runs the prefetcher until the node stops. If prefetching is disabled, only manually requested rounds run.
     pub async fn run(self) {
-        let mut news = self.0.fetcher.options.generations.changes();
+        let mut news = self.0.fetcher.handles().options.generations.changes();
         let stagger = u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default());
         // Check metadata at startup, to finish what a previous run left undone and to prepare for the first client.
         let mut looks = self.wants_configured();
@@ -160,8 +160,8 @@ impl Prefetcher {
         let state = self.state();
         let present = || state.items.iter().filter(|item| item.phase == Phase::Present);
         let fetching = state.items.iter().find(|item| item.phase == Phase::Fetching);
-        let url = fetching.map(|item| self.0.fetcher.options.repos.resolve(&item.wanted.url).key.to_string());
-        let downloads = self.0.fetcher.downloads.status(self.0.clock.now());
+        let url = fetching.map(|item| self.0.fetcher.handles().options.repos.resolve(&item.wanted.url).key.to_string());
+        let downloads = self.0.fetcher.handles().downloads.status(self.0.clock.now());
         let current = downloads.into_iter().find(|download| Some(&download.url) == url.as_ref());
         let bytes_wanted = state.items.iter().map(|item| item.wanted.size).sum();
         let bytes_present = present().map(|item| item.wanted.size).sum();
@@ -254,7 +254,7 @@ impl Prefetcher {
             self.look().await;
         }
         loop {
-            let mut news = self.0.fetcher.options.generations.changes();
+            let mut news = self.0.fetcher.handles().options.generations.changes();
             self.plan().await;
             // Keep checking the window while downloading, so that downloads pause when it closes.
             let closes = async {
@@ -281,12 +281,16 @@ impl Prefetcher {
         self.meet_configured().await;
         let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(SITE_REMEMBERS));
         let (snapshots, fetcher) = (&self.0.snapshots, &self.0.fetcher);
-        for outlook in fetcher.options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now)) {
+        for outlook in
+            fetcher.handles().options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now))
+        {
             if let Err(fault) = snapshots.refresh(&outlook.url, age, &self.0.pace).await {
                 tracing::info!(url = %outlook.url, %fault, "the prefetcher cannot check for new metadata");
             }
         }
-        for outlook in fetcher.options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now)) {
+        for outlook in
+            fetcher.handles().options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now))
+        {
             // Clients that already have the package indexes never request them from a new node, so fetch them here.
             self.begin(&outlook.url).await;
             for list in &outlook.lacking {
@@ -305,8 +309,9 @@ impl Prefetcher {
             false => Vec::new(),
         };
         let popular: Vec<_> = popular.into_iter().filter(|(_, demand)| *demand >= POPULAR_FROM).collect();
-        let (outlooks, listed) = (self.0.fetcher.options.generations.outlooks(), self.0.config.prepopulate.clone());
-        let bytes_max = self.0.fetcher.store.usage().limit_bytes / 100 * OF_CACHE;
+        let (outlooks, listed) =
+            (self.0.fetcher.handles().options.generations.outlooks(), self.0.config.prepopulate.clone());
+        let bytes_max = self.0.fetcher.handles().store.usage().limit_bytes / 100 * OF_CACHE;
         let made = tasks::blocking("plan", move || {
             plan::plan(&outlooks, Wishes { popular: &popular, listed: &listed, bytes_max }, now)
         });
@@ -364,7 +369,7 @@ impl Prefetcher {
 
     /// Returns whether this node is the coordinator for the file, and so responsible for downloading it.
     fn is_home_of(&self, wanted: &Wanted) -> bool {
-        let (key, classified) = self.0.fetcher.options.meant(&wanted.url, wanted.promise.as_ref());
+        let (key, classified) = self.0.fetcher.handles().options.meant(&wanted.url, wanted.promise.as_ref());
         self.0.site.is_alone() || self.0.site.is_home_of(&classified.key(&key))
     }
 

@@ -27,7 +27,7 @@ impl Proxy {
     /// Returns the cache key and upstream URLs for a path outside the configured repository that the client uses.
     /// `path` must start with a slash.
     pub fn above_repository(&self, client: Caller, path: &str) -> Option<Named> {
-        let repos = &self.options.repos;
+        let repos = &self.handles().options.repos;
         let name = self.snapshots.repository_of(client)?;
         let mirrors = repos.mirrors(&name);
         let key = repos.named(&name, &format!("{ABOVE}{path}")).ok()?.key;
@@ -48,13 +48,13 @@ impl Proxy {
 
     /// Serves the cached package `meant` if the requested mirror has the same file.
     pub(super) async fn serve_same(&self, asked: &Asked, wanted: &Wanted, meant: &Wanted) -> Option<Reply> {
-        let entry = self.find(&asked.key, meant).await?;
+        let entry = self.handles().find(&asked.key, meant).await?;
         let fetch = asked.to_fetch(wanted);
         let is_same = tokio::time::timeout(PATIENCE, self.fetcher.has_same(&fetch, &entry)).await;
         if !is_same.unwrap_or_default() {
             return None;
         }
-        let blob = self.store.open_blob(&entry).await.ok()?;
+        let blob = self.handles().store.open_blob(&entry).await.ok()?;
         Some(self.stored_reply(asked, entry, blob, Outcome::RefreshUnmodified))
     }
 
@@ -64,11 +64,11 @@ impl Proxy {
         let Some(algorithm) = meant.digest().map(Digest::algorithm) else { return };
         let (proxy, key) = (self.clone(), url.key_hash());
         tasks::spawn("name by content", async move {
-            if let Some(download) = proxy.downloads.join(&key) {
+            if let Some(download) = proxy.handles().downloads.join(&key) {
                 download.completed().await;
             }
-            if let Ok(Some(entry)) = proxy.store.lookup(key).await {
-                let _ = proxy.store.with_digest(&entry, algorithm).await;
+            if let Ok(Some(entry)) = proxy.handles().store.lookup(key).await {
+                let _ = proxy.handles().store.with_digest(&entry, algorithm).await;
             }
         });
     }

@@ -22,7 +22,6 @@ mod shortcut;
 pub mod target;
 mod whole;
 
-use std::ops::Deref;
 use std::sync::Arc;
 
 use http::header::{IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, RANGE, USER_AGENT};
@@ -104,15 +103,12 @@ pub struct Proxy {
 
 type Cached = Option<(Arc<Entry>, Arc<Blob>)>;
 
-impl Deref for Proxy {
-    type Target = Handles;
-
-    fn deref(&self) -> &Handles {
-        &self.fetcher
-    }
-}
-
 impl Proxy {
+    /// Returns the store, the site and the other components that requests use.
+    pub fn handles(&self) -> &Handles {
+        self.fetcher.handles()
+    }
+
     pub fn new(handles: Handles) -> Self {
         let fetcher = Fetcher::new(handles);
         let shortcuts = Arc::new(Cache::new(LINES_MAX));
@@ -125,13 +121,13 @@ impl Proxy {
         let has_others = asked.fields.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
         let answering =
             async { self.answer_from_here(asked, body).await.unwrap_or_else(|fault| self.refuse(&fault, &url)) };
-        if has_others { or_elsewhere(&self.upstreams, &url, answering).await } else { answering.await }
+        if has_others { or_elsewhere(&self.handles().upstreams, &url, answering).await } else { answering.await }
     }
 
     async fn answer_from_here(&self, asked: Asked, body: Option<OutBody>) -> Result<Reply, Fault> {
         self.check_hops(&asked.fields)?;
         let mut named = classify(&asked.key);
-        if !named.class.is_ours() && self.options.generations.on_page(&asked.key).is_some() {
+        if !named.class.is_ours() && self.handles().options.generations.on_page(&asked.key).is_some() {
             // A Python source archive cannot be recognised by its name, only by its link on an index page.
             (named.class, named.family) = (Class::Package, Some(Family::Python));
         }
@@ -140,7 +136,7 @@ impl Proxy {
         let reads = asked.method == Method::GET || asked.method == Method::HEAD;
         match named.class.is_ours() {
             true if reads && !personal => self.serve(&asked, &named).await,
-            false if self.options.freshness.other == config::Other::Rfc9111 => self.share(asked, body).await,
+            false if self.handles().options.freshness.other == config::Other::Rfc9111 => self.share(asked, body).await,
             _ => self.pass_and_invalidate(asked, body).await,
         }
     }
@@ -152,7 +148,7 @@ impl Proxy {
         if !Demand::of(&asked.fields).only_if_cached {
             snapshots.follow_root(url, named, asked.client).await;
         }
-        let epoch = self.options.generations.epoch();
+        let epoch = self.handles().options.generations.epoch();
         let wanted = snapshots.wanted(url, named, asked.client).await;
         let mut refused = None;
         if !snapshots.is_contradicted(url, &wanted).await {
@@ -190,18 +186,18 @@ impl Proxy {
     async fn serve_wanted(&self, asked: &Asked, wanted: Wanted, epoch: u64) -> Result<Reply, Fault> {
         let demand = Demand::of(&asked.fields);
         let name = (wanted.class == Class::Package).then(|| called(&asked.key)).flatten().map(Arc::from);
-        self.site.requested(&Tally::new(&wanted.key(&asked.key), name));
+        self.handles().site.requested(&Tally::new(&wanted.key(&asked.key), name));
         if let Some(reply) = self.serve_signature(asked, &wanted, demand).await {
             return Ok(reply);
         }
         if let Some(reply) = self.serve_hot(asked, &wanted, demand, epoch) {
             return Ok(reply);
         }
-        let looked_at = self.store.revealed();
+        let looked_at = self.handles().store.revealed();
         let download = self.growing(&asked.key, &wanted).await;
         let cached = self.cached(asked, &wanted).await;
         let is_get = asked.method == Method::GET;
-        match (self.decide(&wanted, cached.as_ref().map(|(entry, _)| entry), demand), cached, download) {
+        match (self.handles().decide(&wanted, cached.as_ref().map(|(entry, _)| entry), demand), cached, download) {
             (Reuse::Serve, Some((entry, blob)), _) => Ok(self.stored_reply(asked, entry, blob, Outcome::Hit)),
             (Reuse::NotCached, _, Some(download)) => Ok(self.growing_reply(asked, &download, Outcome::Collapsed)),
             // `only-if-cached` rules out upstream, but a peer may have the content or be downloading it.
@@ -223,7 +219,7 @@ impl Proxy {
                 fetch.insist = demand.revalidate;
                 fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
                 if fetch.cached.is_some() {
-                    self.telemetry.revalidated();
+                    self.handles().telemetry.revalidated();
                 }
                 let (fetched, has_joined) = self.snapshots.fetch(fetch).await;
                 let served = self.reply_fetched(asked, &wanted, cached, fetched, has_joined).await;
@@ -240,23 +236,23 @@ impl Proxy {
         let root = Signature::root_of(&asked.key)?;
         let fetch = asked.to_fetch(wanted);
         let (entry, outcome) = self.snapshots.signature(&root, fetch, asked.client, demand).await?;
-        let blob = self.store.open_blob(&entry).await.ok()?;
+        let blob = self.handles().store.open_blob(&entry).await.ok()?;
         Some(self.stored_reply(asked, entry, blob, outcome))
     }
 
     /// Serves an already open object that needs no revalidation, and registers it for the fast path.
     fn serve_hot(&self, asked: &Asked, wanted: &Wanted, demand: Demand, epoch: u64) -> Option<Reply> {
-        let hot = self.store.lookup_hot(&asked.key.key_hash())?;
-        if self.options.keyring(&asked.key).is_some()
+        let hot = self.handles().store.lookup_hot(&asked.key.key_hash())?;
+        if self.handles().options.keyring(&asked.key).is_some()
             || !is_right(&hot.entry, wanted)
-            || self.decide(wanted, Some(&hot.entry), demand) != Reuse::Serve
+            || self.handles().decide(wanted, Some(&hot.entry), demand) != Reuse::Serve
         {
             return None;
         }
-        self.store.touch(&hot.entry, self.clock.now());
+        self.handles().store.touch(&hot.entry, self.handles().clock.now());
         let reply = self.stored_reply(asked, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
         // Skip the fast path for a URL whose content depends on the client's metadata.
-        if asked.line.is_some() && !self.options.generations.varies(&asked.key) && !is_above(&asked.key) {
+        if asked.line.is_some() && !self.handles().options.generations.varies(&asked.key) && !is_above(&asked.key) {
             self.remember(asked, wanted, &hot, &reply, epoch);
         }
         Some(reply)
@@ -265,22 +261,22 @@ impl Proxy {
     /// Returns the running download of the expected content, if any.
     async fn growing(&self, url: &Url, wanted: &Wanted) -> Option<Arc<Download>> {
         let (key, url_key) = (wanted.key(url), url.key_hash());
-        let download = self.downloads.join_in_progress(&key).await;
+        let download = self.handles().downloads.join_in_progress(&key).await;
         if download.is_some() || key == url_key {
             return download;
         }
         // A download under the URL's key may belong to another generation, so compare the digests.
-        let download = self.downloads.join_in_progress(&url_key).await;
+        let download = self.handles().downloads.join_in_progress(&url_key).await;
         download.filter(|download| download.plan().digest.as_ref() == wanted.digest())
     }
 
     /// Looks up and opens the cached object. A cache error counts as a miss.
     async fn cached(&self, asked: &Asked, wanted: &Wanted) -> Cached {
-        let entry = self.find_and_link(&asked.key, wanted).await?;
+        let entry = self.handles().find_and_link(&asked.key, wanted).await?;
         if !self.snapshots.is_trusted(&asked.key, &entry).await {
             return None;
         }
-        let blob = self.store.open_blob(&entry).await.ok()?;
+        let blob = self.handles().store.open_blob(&entry).await.ok()?;
         Some((entry, blob))
     }
 
@@ -352,11 +348,15 @@ impl Proxy {
         let Some(expected) = self.snapshots.unenforced_digest(&asked.key, wanted, asked.client).await else {
             return false;
         };
-        let actual = match (peer_copy, self.find(&asked.key, wanted).await) {
+        let actual = match (peer_copy, self.handles().find(&asked.key, wanted).await) {
             (Some(download), _) => download.plan().digest.clone(),
-            (None, Some(entry)) => {
-                self.store.with_digest(&entry, expected.algorithm()).await.ok().and_then(|entry| entry.digest.clone())
-            }
+            (None, Some(entry)) => self
+                .handles()
+                .store
+                .with_digest(&entry, expected.algorithm())
+                .await
+                .ok()
+                .and_then(|entry| entry.digest.clone()),
             (None, None) => None,
         };
         actual.is_some_and(|actual| actual.algorithm() == expected.algorithm() && actual != expected)
@@ -370,8 +370,8 @@ impl Proxy {
     }
 
     pub(crate) fn refuse(&self, fault: &Fault, what: &Url) -> Reply {
-        self.telemetry.failed(self.clock.now(), what.as_str(), fault);
-        Reply::fault(fault, what.as_str(), &self.options.name)
+        self.handles().telemetry.failed(self.handles().clock.now(), what.as_str(), fault);
+        Reply::fault(fault, what.as_str(), &self.handles().options.name)
     }
 
     /// Checks the request headers for a forwarding loop.
@@ -379,7 +379,7 @@ impl Proxy {
     /// # Errors
     /// Returns `ForwardingLoop` if the request is in a loop.
     pub fn check_hops(&self, fields: &HeaderMap) -> Result<(), Fault> {
-        self.hops.check(fields, |name| self.site.has_other_named(name))
+        self.handles().hops.check(fields, |name| self.handles().site.has_other_named(name))
     }
 }
 

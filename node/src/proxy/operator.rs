@@ -24,13 +24,13 @@ impl Proxy {
     pub async fn explain(&self, key: &Url) -> (Wanted, Option<Arc<Entry>>, &'static str) {
         let named = classify(key);
         let mut wanted = named.wanted();
-        let is_shared = !wanted.class.is_ours() && self.options.freshness.other == config::Other::Rfc9111;
+        let is_shared = !wanted.class.is_ours() && self.handles().options.freshness.other == config::Other::Rfc9111;
         let (entry, reuse) = match is_shared {
             true => self.reuse(key).await,
             false => {
                 wanted = self.snapshots.wanted(key, &named, None).await;
-                let entry = self.find(key, &wanted).await;
-                let reuse = self.decide(&wanted, entry.as_ref(), Demand::default());
+                let entry = self.handles().find(key, &wanted).await;
+                let reuse = self.handles().decide(&wanted, entry.as_ref(), Demand::default());
                 (entry, reuse)
             }
         };
@@ -53,15 +53,15 @@ impl Proxy {
             return matches!(self.reuse(key).await.1, Reuse::Serve | Reuse::ServeAndValidate);
         }
         let wanted = self.snapshots.wanted(key, &classified, None).await;
-        if let Some(entry) = self.find(key, &wanted).await
+        if let Some(entry) = self.handles().find(key, &wanted).await
             && self.snapshots.is_trusted(key, &entry).await
         {
             return true;
         }
         let keys = [wanted.key(key), key.key_hash()];
-        let may_come_from_peers = self.options.keyring(key).is_none();
-        keys.iter().any(|key| self.downloads.has(key))
-            || may_come_from_peers && keys.iter().any(|key| !self.site.plan(key).sources.is_empty())
+        let may_come_from_peers = self.handles().options.keyring(key).is_none();
+        keys.iter().any(|key| self.handles().downloads.has(key))
+            || may_come_from_peers && keys.iter().any(|key| !self.handles().site.plan(key).sources.is_empty())
     }
 
     /// Purges a URL on all nodes that are up. With `below`, purges all URLs that start with it.
@@ -70,13 +70,13 @@ impl Proxy {
     /// Fails if the URL is invalid or too long, or if the cache cannot be updated.
     pub async fn purge(&self, url: &str, below: bool) -> Result<Purged, Fault> {
         let what = if below {
-            all_below(&self.options.repos, url)?
+            all_below(&self.handles().options.repos, url)?
         } else {
             self.names_of(&Url::parse(url).map_err(|e| Fault::bad_request(e.to_string()))?).await?
         };
         let here = self.fetcher.forget_here(&what, Duration::ZERO, message::Cause::Purged).await?;
-        let others = self.site.forget(what, message::Cause::Purged).await;
-        let unanswered = others.silent.iter().map(|node| self.site.name_of(*node)).collect();
+        let others = self.handles().site.forget(what, message::Cause::Purged).await;
+        let unanswered = others.silent.iter().map(|node| self.handles().site.name_of(*node)).collect();
         let nodes = u64::from(here > 0) + u64::from(others.nodes);
         Ok(Purged { forgotten: here + others.objects, here, nodes, unanswered })
     }
@@ -86,11 +86,11 @@ impl Proxy {
     pub(super) async fn names_of(&self, url: &Url) -> Result<What, Fault> {
         let derived = DerivedEntry::all_for(url).iter().filter_map(|entry| entry.name(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
-        let url = self.options.repos.resolve(url).key;
+        let url = self.handles().options.repos.resolve(url).key;
         let promised = self.snapshots.wanted(&url, &classify(&url), None).await;
         keys.extend([url.key_hash(), promised.key(&url)]);
         keys.extend(self.snapshots.signature_name(&url));
-        if let Some(entry) = self.store.lookup(url.key_hash()).await? {
+        if let Some(entry) = self.handles().store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_key));
         }
         Ok(What::Keys(Few::of(keys.into_iter().map(|key| Key(key.0)))))

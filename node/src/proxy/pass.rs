@@ -34,10 +34,10 @@ impl Proxy {
         {
             fields.insert(MAX_FORWARDS, left.saturating_sub(1).into());
         }
-        self.hops.sign(&mut fields);
+        self.handles().hops.sign(&mut fields);
         let patience = Patience { head: PASSED_PATIENCE, stall: PASSED_PATIENCE, ..Patience::OF_CLIENTS };
         let request = Request { method: asked.method, url: asked.url, fields, body, patience };
-        Ok(self.passed_reply(self.upstreams.send(request).await?))
+        Ok(self.passed_reply(self.handles().upstreams.send(request).await?))
     }
 
     /// Sends an unshared upstream request for this client. It is used for unshareable content and for a HEAD request
@@ -73,15 +73,15 @@ impl Proxy {
     }
 
     fn forwarded(&self, status: StatusCode, mut fields: HeaderMap, from: String, content: Content) -> Reply {
-        append_via(&mut fields, &self.hops.via);
-        fields.append(CACHE_STATUS, self.hops.cache_status(Outcome::Pass));
+        append_via(&mut fields, &self.handles().hops.via);
+        fields.append(CACHE_STATUS, self.handles().hops.cache_status(Outcome::Pass));
         Reply { status, fields, content, outcome: Outcome::Pass, from: Some(from) }
     }
 
     pub(crate) fn small_reply(&self, asked: &Asked, answer: &SmallAnswer) -> Reply {
         let mut fields: HeaderMap = answer.fields.clone();
-        append_via(&mut fields, &self.hops.via);
-        fields.append(CACHE_STATUS, self.hops.cache_status(Outcome::Miss));
+        append_via(&mut fields, &self.handles().hops.via);
+        fields.append(CACHE_STATUS, self.handles().hops.cache_status(Outcome::Miss));
         set_length(&mut fields, Some(answer.body.len() as u64));
         let body = if asked.method == Method::HEAD { Bytes::new() } else { answer.body.clone() };
         let from = Some(answer.via.clone());

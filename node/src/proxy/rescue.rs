@@ -19,8 +19,10 @@ impl Proxy {
     /// # Errors
     /// Fails if the content cannot be downloaded again or has changed upstream.
     pub async fn rescue(&self, entry: &Arc<Entry>) -> Result<Reader, Fault> {
-        self.store.drop_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
-        let reader = match self.downloads.join(&entry.key) {
+        self.handles()
+            .store
+            .drop_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
+        let reader = match self.handles().downloads.join(&entry.key) {
             Some(download) => download.reader(),
             None => self.fetch_again(entry).await?,
         };
@@ -35,7 +37,7 @@ impl Proxy {
         let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
         let mut named = classify(&entry.url);
         named.digest = named.digest.or_else(|| entry.digest.clone());
-        let sources = self.options.repos.resolve(&entry.url).sources;
+        let sources = self.handles().options.repos.resolve(&entry.url).sources;
         let mut fetch = Fetch::new(Named { key: entry.url.clone(), sources }, named.wanted());
         (fetch.key, fetch.is_for_client) = (entry.key, true);
         let (fetched, _) = if named.class.is_ours() {

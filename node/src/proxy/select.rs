@@ -37,9 +37,10 @@ impl Selected {
 impl Proxy {
     pub(crate) fn stored_reply(&self, asked: &Asked, entry: Arc<Entry>, blob: Arc<Blob>, outcome: Outcome) -> Reply {
         let outcome = if outcome == Outcome::Hit && blob.in_memory() { Outcome::MemoryHit } else { outcome };
-        let now = self.clock.now();
+        let now = self.handles().clock.now();
         let age = rules::current_age(&entry.head.fields, entry.confirmed_at(), now).as_secs();
-        let mut fields = content_fields(&entry.head, &self.hops.via, Some(age), self.hops.cache_status(outcome));
+        let mut fields =
+            content_fields(&entry.head, &self.handles().hops.via, Some(age), self.handles().hops.cache_status(outcome));
         // For content cached under RFC 9111, keep the stored `Date`, which each 304 updates.
         if let Some(date) = entry.head.fields.get(DATE).filter(|_| !entry.class.is_ours()) {
             fields.insert(DATE, date.clone());
@@ -52,16 +53,16 @@ impl Proxy {
     pub(super) fn growing_reply(&self, asked: &Asked, download: &Arc<Download>, outcome: Outcome) -> Reply {
         let head = &download.plan().head;
         // Add the time since the download started to upstream's `Age`.
-        let age = || rules::current_age(&head.fields, download.started, self.clock.now()).as_secs();
+        let age = || rules::current_age(&head.fields, download.started, self.handles().clock.now()).as_secs();
         let age = head.fields.contains_key(AGE).then(age);
-        let cache_status = match download.peer().map(|peer| self.site.name_of(peer)) {
+        let cache_status = match download.peer().map(|peer| self.handles().site.name_of(peer)) {
             Some(peer) => {
                 let stored = outcome == Outcome::PeerHit && download.terms.keep;
-                self.hops.cache_status_after(&peer, download.expected().is_some(), outcome, stored)
+                self.handles().hops.cache_status_after(&peer, download.expected().is_some(), outcome, stored)
             }
-            None => self.hops.cache_status(outcome),
+            None => self.handles().hops.cache_status(outcome),
         };
-        let fields = content_fields(head, &self.hops.via, age, cache_status);
+        let fields = content_fields(head, &self.handles().hops.via, age, cache_status);
         let selected = select(asked, head, download.total(), fields);
         self.note_handed_out(asked, selected.status, Handing::Growing(download));
         if selected.segments.is_none() && download.plan().class != Class::Package {
@@ -81,7 +82,7 @@ impl Proxy {
     pub(super) async fn head(&self, asked: &Asked, wanted: &Wanted, demand: Demand) -> Result<Reply, Fault> {
         // As for GET, metadata that must be verified never comes from a peer, and a peer's immutable content counts as
         // current.
-        let may_be_told = self.options.keyring(&asked.key).is_none();
+        let may_be_told = self.handles().options.keyring(&asked.key).is_none();
         let is_current = !wanted.may_change() && !demand.revalidate;
         if may_be_told
             && is_current
@@ -100,10 +101,10 @@ impl Proxy {
     /// Builds the response to a HEAD request from a peer's offer.
     async fn head_from_site(&self, asked: &Asked, wanted: &Wanted, outcome: Outcome) -> Option<Reply> {
         let (peer, offer) = self.fetcher.head_from_peers(&asked.to_fetch(wanted)).await?;
-        let peer = self.site.name_of(peer);
+        let peer = self.handles().site.name_of(peer);
         let head = &offer.described.head;
-        let cache_status = self.hops.cache_status_after(&peer, offer.object.is_some(), outcome, false);
-        let fields = content_fields(head, &self.hops.via, Some(offer.confirmed_age.as_secs()), cache_status);
+        let cache_status = self.handles().hops.cache_status_after(&peer, offer.object.is_some(), outcome, false);
+        let fields = content_fields(head, &self.handles().hops.via, Some(offer.confirmed_age.as_secs()), cache_status);
         let from = Hierarchy::Sibling(&peer).to_string();
         Some(select(asked, head, offer.total, fields).into_reply(outcome, Some(from), |_| Content::Empty))
     }

@@ -32,7 +32,8 @@ impl Proxy {
         for _ in 0..LOOKS_MAX {
             let (cached, download) = self.look_for(&mut fetch).await;
             let suiting = cached.clone().filter(|(entry, _)| suits(&asked, &entry.head.fields));
-            let reuse = |stored: Option<StoredAnswer<'_>>| rules::reuse(&asked.fields, stored, self.clock.now());
+            let reuse =
+                |stored: Option<StoredAnswer<'_>>| rules::reuse(&asked.fields, stored, self.handles().clock.now());
             let is_fresh = |download: &Arc<Download>| {
                 let head = &download.plan().head;
                 let running = StoredAnswer { head, confirmed_at: download.started };
@@ -47,7 +48,7 @@ impl Proxy {
                     return Ok(self.growing_reply(&asked, download, Outcome::Collapsed));
                 }
                 (Reuse::ServeAndValidate, Some((entry, blob)), _) => {
-                    if !fetch.sources.is_empty() && !self.downloads.has(&fetch.key) {
+                    if !fetch.sources.is_empty() && !self.handles().downloads.has(&fetch.key) {
                         let fetcher = self.fetcher.clone();
                         tasks::spawn("validate", async move { fetcher.fetch(fetch).await });
                     }
@@ -65,7 +66,7 @@ impl Proxy {
                     && reply.status == StatusCode::OK
                     && entry.version().is_contradicted_by(theirs, true)
                 {
-                    let _ = self.store.remove(entry.key).await;
+                    let _ = self.handles().store.remove(entry.key).await;
                 }
                 return Ok(reply);
             }
@@ -87,7 +88,7 @@ impl Proxy {
     pub(super) async fn reuse(&self, url: &Url) -> (Option<Arc<Entry>>, Reuse) {
         let mut fetch = Fetch::new(Named { key: url.clone(), sources: Vec::new() }, classify(url).wanted());
         let entry = self.look_for(&mut fetch).await.0.map(|(entry, _)| entry);
-        let reuse = rules::reuse(&fetch.fields, entry.as_deref().map(stored), self.clock.now());
+        let reuse = rules::reuse(&fetch.fields, entry.as_deref().map(stored), self.handles().clock.now());
         (entry, reuse)
     }
 
@@ -95,17 +96,17 @@ impl Proxy {
     /// and entry.
     async fn look_for(&self, fetch: &mut Fetch) -> (Cached, Option<Arc<Download>>) {
         fetch.key = fetch.url.key_hash();
-        let mut download = self.downloads.join_in_progress(&fetch.key).await;
-        let mut entry = self.store.lookup(fetch.key).await.unwrap_or_default();
+        let mut download = self.handles().downloads.join_in_progress(&fetch.key).await;
+        let mut entry = self.handles().store.lookup(fetch.key).await.unwrap_or_default();
         if let Some(variants) = entry.as_ref().and_then(|entry| Variants::read(&entry.head)) {
             fetch.key = variants.key(&fetch.url, &fetch.fields);
-            download = self.downloads.join_in_progress(&fetch.key).await;
-            entry = self.store.lookup(fetch.key).await.unwrap_or_default();
+            download = self.handles().downloads.join_in_progress(&fetch.key).await;
+            entry = self.handles().store.lookup(fetch.key).await.unwrap_or_default();
         }
         let confirmed_at = entry.as_ref().map(|entry| entry.confirmed_at());
         fetch.caching = Caching::Rfc9111(OtherContent { confirmed_at, ..OtherContent::default() });
         let cached = match entry {
-            Some(entry) => self.store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
+            Some(entry) => self.handles().store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
             None => None,
         };
         fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
@@ -126,7 +127,7 @@ impl Proxy {
         };
         if let (Some(failure), Some((entry, blob))) = (failure, &cached)
             && suits(asked, &entry.head.fields)
-            && rules::failed(&asked.fields, stored(entry), failure, self.clock.now()).is_some()
+            && rules::failed(&asked.fields, stored(entry), failure, self.handles().clock.now()).is_some()
         {
             return Ok(Some(self.stored_reply(asked, entry.clone(), blob.clone(), Outcome::Stale)));
         }
@@ -229,12 +230,12 @@ mod tests {
         lab.put("/page", 1);
         let (proxy, asked) = (&lab.proxy, lab.asked("/page", HeaderMap::new()));
         assert_eq!(proxy.share(asked.clone(), None).await.unwrap().status, StatusCode::OK);
-        proxy.downloads.all_completed().await;
+        proxy.handles().downloads.all_completed().await;
         let mut fetch = to_fetch(&asked);
         let (cached, _) = proxy.look_for(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
-        proxy.store.confirm(&cached.as_ref().unwrap().0, None);
+        proxy.handles().store.confirm(&cached.as_ref().unwrap().0, None);
         assert!(matches!(proxy.fetcher.fetch(fetch).await, (Fetched::Completed, false)));
     }
 }

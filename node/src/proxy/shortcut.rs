@@ -178,12 +178,12 @@ impl Proxy {
     pub fn at_once(&self, line: LineRef<'_>, now: Timestamp) -> Option<AtOnce> {
         let shortcut = self.shortcuts.get(&line)?;
         let hot = shortcut.hot.upgrade()?;
-        if shortcut.epoch != self.options.generations.epoch() {
+        if shortcut.epoch != self.handles().options.generations.epoch() {
             return None;
         }
         let unconfirmed_for = now.since(hot.entry.confirmed_at());
         let known = Facts { unconfirmed_for, ..shortcut.known };
-        if decide(shortcut.class, Some(known), Demand::default(), &self.options.freshness) != Reuse::Serve {
+        if decide(shortcut.class, Some(known), Demand::default(), &self.handles().options.freshness) != Reuse::Serve {
             return None;
         }
         let age = unconfirmed_for.as_secs() + shortcut.initial_age;
@@ -196,10 +196,10 @@ impl Proxy {
         if shortcut.seen_at.load(Ordering::Relaxed) != *age {
             // One lookup per second is enough to keep the object in the store's hot set.
             shortcut.seen_at.store(*age, Ordering::Relaxed);
-            self.store.lookup_hot(&hot.entry.key);
+            self.handles().store.lookup_hot(&hot.entry.key);
         }
-        self.store.touch(&hot.entry, now);
-        self.site.requested(&shortcut.tally);
+        self.handles().store.touch(&hot.entry, now);
+        self.handles().site.requested(&shortcut.tally);
     }
 
     /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
@@ -214,7 +214,7 @@ impl Proxy {
         if !whole || !is_for_all || !matches!(reply.outcome, Outcome::Hit | Outcome::MemoryHit) {
             return;
         }
-        let now = self.clock.now();
+        let now = self.handles().clock.now();
         // Count requests by content, whichever URL they use.
         let key = wanted.digest().and_then(Digest::content_key).unwrap_or(hot.entry.key);
         let shortcut = Shortcut {

@@ -98,13 +98,13 @@ impl Lab {
     async fn day(&self, path: &str) -> Option<u8> {
         let asked = self.asked(path, HeaderMap::new());
         let url = asked.url.clone();
-        let mut read = self.proxy.options.generations.changes();
+        let mut read = self.proxy.handles().options.generations.changes();
         let reply = self.proxy.answer(asked, None).await;
         let wanted = self.proxy.snapshots.wanted(&url, &classify(&url), None).await;
-        if let Some(download) = self.proxy.downloads.join(&wanted.key(&url)) {
+        if let Some(download) = self.proxy.handles().downloads.join(&wanted.key(&url)) {
             download.completed().await;
         }
-        while path == ROOT && reply.outcome == Outcome::Miss && !self.proxy.options.generations.knows(&url) {
+        while path == ROOT && reply.outcome == Outcome::Miss && !self.proxy.handles().options.generations.knows(&url) {
             read.changed().await.unwrap();
         }
         day_of(&reply)

@@ -38,7 +38,7 @@ impl Proxy {
                 Content::Text(text) => (at < text.len() as u64).then(|| text.clone()),
                 Content::Stored(Stored { entry, blob }, _) if at < blob.len() => {
                     let chunk = blob.bytes(at..blob.len()).await;
-                    Some(chunk.inspect_err(|fault| _ = self.store.drop_damaged(entry, fault))?)
+                    Some(chunk.inspect_err(|fault| _ = self.handles().store.drop_damaged(entry, fault))?)
                 }
                 Content::Stored(..) | Content::Empty => None,
                 Content::Growing(reader, _) => reader.next_in_memory(at..max + 1).await?,

@@ -77,7 +77,7 @@ fn rate_limited(url: &Url, reply: &Reply) -> Reply {
 
 /// Synchronises a registry's rate limit backoff with the other nodes, because they share one public address.
 fn share_limit(proxy: &Proxy, url: &Url) {
-    let (upstreams, site, registry) = (&proxy.upstreams, &proxy.site, registry(url));
+    let (upstreams, site, registry) = (&proxy.handles().upstreams, &proxy.handles().site, registry(url));
     let (here, elsewhere) = (upstreams.left_alone(url), site.left_alone(&registry));
     match here.cmp(&elsewhere) {
         Ordering::Less => upstreams.leave_alone(url, elsewhere),

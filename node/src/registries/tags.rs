@@ -66,12 +66,12 @@ pub(super) async fn manifest(proxy: &Proxy, asked: &Asked) -> Result<Reply, Faul
 /// Sends a HEAD request for the tag. With `has_last`, fails fast if the registry is slow or down.
 async fn ask(proxy: &Proxy, asked: &Asked, has_last: bool) -> Result<Answer, Fault> {
     let mut fields = own_fields();
-    fields.extend(proxy.hops.passed(&asked.fields));
+    fields.extend(proxy.handles().hops.passed(&asked.fields));
     // The digest of a tag may depend on the manifest formats that the client accepts.
     let accepted = asked.fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
     fields.extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
     let request = Request::new(Method::HEAD, asked.url.clone(), fields);
-    let upstreams = &proxy.upstreams;
+    let upstreams = &proxy.handles().upstreams;
     if !has_last {
         return upstreams.fetch(request).await;
     }
@@ -114,7 +114,7 @@ impl Last {
     }
 
     async fn find(&self, proxy: &Proxy) -> Option<Arc<Entry>> {
-        proxy.store.lookup(self.0.key_hash()).await.unwrap_or_default()
+        proxy.handles().store.lookup(self.0.key_hash()).await.unwrap_or_default()
     }
 
     /// Returns the headers and the digest of the manifest that a peer has cached for the tag.
@@ -128,7 +128,7 @@ impl Last {
 
     async fn remember(&self, proxy: &Proxy, digest: &Digest) {
         let Some(key) = digest.content_key() else { return };
-        let store = &proxy.store;
+        let store = &proxy.handles().store;
         let Some(manifest) = store.lookup(key).await.unwrap_or_default() else { return };
         if self.find(proxy).await.is_none_or(|known| known.object != manifest.object) {
             store.link(&manifest, self.0.key_hash(), self.0.clone()).await;
@@ -136,6 +136,6 @@ impl Last {
     }
 
     async fn forget(&self, proxy: &Proxy) {
-        let _ = proxy.store.remove(self.0.key_hash()).await;
+        let _ = proxy.handles().store.remove(self.0.key_hash()).await;
     }
 }

@@ -187,7 +187,7 @@ impl PeerService {
                     Ok(piece) => piece,
                     Err(fault) => {
                         self.0.telemetry.failed(self.0.clock.now(), entry.url.as_str(), &fault);
-                        self.0.fetcher.store.drop_damaged(entry, &fault);
+                        self.0.fetcher.handles().store.drop_damaged(entry, &fault);
                         return Ok(Ended::BrokenOff);
                     }
                 };

@@ -85,7 +85,7 @@ impl ClientService {
     }
 
     async fn ask(&self, url: &Url, client: IpAddr) -> Option<bool> {
-        let upstreams = &self.proxy.upstreams;
+        let upstreams = &self.proxy.handles().upstreams;
         // A reverse proxy asks from the address that its name leads to.
         let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_local(*address);
         if upstreams.addresses(url.host()).await.iter().any(is_near) {

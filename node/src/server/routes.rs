@@ -151,7 +151,7 @@ impl ClientService {
         let named = repo.named(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
-            mirrors.sort_by_cached_key(|mirror| self.proxy.upstreams.down(mirror).is_some());
+            mirrors.sort_by_cached_key(|mirror| self.proxy.handles().upstreams.down(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(page_reply(pages::text(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
@@ -173,7 +173,7 @@ impl ClientService {
             return Ok(self.forward(request, named.sources[0].clone(), named, meter).await);
         }
         let url = at_short_name(path).ok_or_else(|| names_nothing(path))?;
-        if self.proxy.upstreams.addresses(url.host()).await.is_empty() {
+        if self.proxy.handles().upstreams.addresses(url.host()).await.is_empty() {
             return Err(names_nothing(path));
         }
         let named = self.repos.resolve(&url);
@@ -197,8 +197,9 @@ impl ClientService {
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
         self.proxy.check_hops(request.headers())?;
-        let hops = self.proxy.hops.passed(request.headers());
-        let (mut upstream, hop) = self.proxy.upstreams.tunnel(host, port, &hops, Patience::OF_CLIENTS.connect).await?;
+        let hops = self.proxy.handles().hops.passed(request.headers());
+        let (mut upstream, hop) =
+            self.proxy.handles().upstreams.tunnel(host, port, &hops, Patience::OF_CLIENTS.connect).await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
             let Ok(upgraded) = hyper::upgrade::on(request).await else { return };

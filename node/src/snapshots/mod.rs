@@ -10,7 +10,6 @@ mod promises;
 mod signatures;
 mod switch;
 
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,15 +58,12 @@ struct State {
     checking: Semaphore,
 }
 
-impl Deref for Snapshots {
-    type Target = Handles;
-
-    fn deref(&self) -> &Handles {
-        &self.fetcher
-    }
-}
-
 impl Snapshots {
+    /// Returns the store, the site and the other components that requests use.
+    pub fn handles(&self) -> &Handles {
+        self.fetcher.handles()
+    }
+
     pub fn new(fetcher: Fetcher) -> Self {
         let state = Arc::new(State {
             client_roots: ClientRoots::new(),
@@ -96,7 +92,7 @@ impl Snapshots {
 
     /// Fetches a file without joining a concurrent fetch of the same key.
     async fn fetch_now(&self, fetch: Fetch) -> Fetched {
-        let repo = self.options.repos.of_root(&fetch.url);
+        let repo = self.handles().options.repos.of_root(&fetch.url);
         match repo.and_then(|repo| repo.permitted()) {
             Some(permitted) => self.fetch_permitted(fetch, &permitted).await,
             None => self.fetch_whole(fetch).await,
@@ -107,11 +103,11 @@ impl Snapshots {
     /// usable response.
     pub(crate) async fn revalidate(&self, root: &Url, demand: Demand) -> bool {
         let wanted = classify(root).wanted();
-        let cached = self.find(root, &wanted).await;
-        if self.decide(&wanted, cached.as_ref(), demand) == Reuse::Serve {
+        let cached = self.handles().find(root, &wanted).await;
+        if self.handles().decide(&wanted, cached.as_ref(), demand) == Reuse::Serve {
             return true;
         }
-        let fetch = Fetch::new(self.options.repos.resolve(root), wanted);
+        let fetch = Fetch::new(self.handles().options.repos.resolve(root), wanted);
         // Some repositories send the same `Last-Modified` date for every version.
         let fetch = Fetch { cached, insist: demand.revalidate, trusts_dates: false, ..fetch };
         let fetched = self.fetch(fetch).await.0;
@@ -129,8 +125,9 @@ impl Snapshots {
             return Some(metalink::Version::of(digest, wanted.size()));
         }
         let _ = timeout(VERSION_PATIENCE, self.revalidate(url, Demand::default())).await;
-        let stored = self.find(url, &wanted).await.filter(|_| root::place(url).is_some())?;
-        let digest = Digest::new(Algorithm::Sha256, &Sha256::digest(content(&self.store, &stored).await.ok()?))?;
+        let stored = self.handles().find(url, &wanted).await.filter(|_| root::place(url).is_some())?;
+        let digest =
+            Digest::new(Algorithm::Sha256, &Sha256::digest(content(&self.handles().store, &stored).await.ok()?))?;
         Some(metalink::Version::of(&digest, Some(stored.size)))
     }
 
@@ -141,9 +138,9 @@ impl Snapshots {
     /// Fails if upstream is unreachable or does not send valid metadata. The cached version then stays in use.
     pub async fn refresh(&self, root: &Url, age: Duration, pace: &Arc<Pace>) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
-        let (key, wanted) = fetcher.options.meant(root, None);
-        let cached = fetcher.find(&key, &wanted).await;
-        let fetch = Fetch::ahead(self.options.repos.resolve(root), wanted, age, pace);
+        let (key, wanted) = fetcher.handles().options.meant(root, None);
+        let cached = fetcher.handles().find(&key, &wanted).await;
+        let fetch = Fetch::ahead(self.handles().options.repos.resolve(root), wanted, age, pace);
         // Keep this fetch separate from those of clients, which may require a fresher result than `age` allows.
         match self.fetch_now(Fetch { cached, ..fetch }).await {
             Fetched::Failed(fault) | Fetched::Stale(fault) => return Err(fault),
@@ -163,12 +160,12 @@ impl Snapshots {
     /// Fails under the same conditions as [`Fetcher::bring`].
     pub async fn refresh_list(&self, list: &Listed, pace: &Arc<Pace>) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
-        let (key, wanted) = fetcher.options.meant(&list.url, Some(&list.promise));
+        let (key, wanted) = fetcher.handles().options.meant(&list.url, Some(&list.promise));
         // A copy on a peer is not enough, because this node has to parse the index.
-        if fetcher.find(&key, &wanted).await.is_none() {
+        if fetcher.handles().find(&key, &wanted).await.is_none() {
             fetcher.bring(&list.url, Some(&list.promise), pace).await?;
         }
-        if let Some(entry) = fetcher.find(&key, &wanted).await {
+        if let Some(entry) = fetcher.handles().find(&key, &wanted).await {
             fetcher.learn(&key, &entry).await;
         }
         Ok(())

@@ -49,7 +49,7 @@ impl Snapshots {
         let wanted = named.wanted();
         // A machine that is being installed may not have read the checksum list that was once served to its address.
         let client = client.filter(|_| !named.is_installer);
-        let (generations, is_package) = (&self.options.generations, wanted.class == Class::Package);
+        let (generations, is_package) = (&self.handles().options.generations, wanted.class == Class::Package);
         let of_client = |root: &Url| self.state.client_roots.get(client?, root);
         let of_connection = |root: &Url| self.state.client_roots.of_connection(client?, root);
         // The checksum that prefixes a file name in `repodata` may be wrong. Only `repomd.xml` is authoritative.
@@ -76,24 +76,24 @@ impl Snapshots {
     /// detects a stale package from an unknown mirror even when its age and length look right.
     async fn is_outdated(&self, url: &Url, client: Option<Caller>) -> bool {
         // A cache lookup is cheaper than searching all repositories, and most of these packages are not cached.
-        let Some(entry) = self.store.lookup(url.key_hash()).await.unwrap_or_default() else { return false };
+        let Some(entry) = self.handles().store.lookup(url.key_hash()).await.unwrap_or_default() else { return false };
         let promises = client.map(|client| self.promised_by_path(url, client)).unwrap_or_default();
         let Some(first) = promises.first() else { return false };
-        let known = self.store.with_digest(&entry, first.digest.algorithm()).await;
+        let known = self.handles().store.with_digest(&entry, first.digest.algorithm()).await;
         known.is_ok_and(|known| promises.iter().any(|promise| known.digest.as_ref() != Some(&promise.digest)))
     }
 
     /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
     /// host.
     pub(crate) fn promised_by_path(&self, url: &Url, client: Caller) -> Vec<Promise> {
-        let generations = &self.options.generations;
+        let generations = &self.handles().options.generations;
         generations.by_path(url, |root| self.state.client_roots.get(client, root))
     }
 
     /// Returns whether current package indexes disagree about a package and no node has the version that the client
     /// expects. Only upstream can then decide which content is right.
     async fn is_disputed(&self, url: &Url, promise: &Promise) -> bool {
-        let generations = &self.options.generations;
+        let generations = &self.handles().options.generations;
         generations.current(url).is_none()
             && generations.root_of(url).is_some()
             && !self.fetcher.is_in_site(url, Some(promise)).await
@@ -103,8 +103,8 @@ impl Snapshots {
     pub(crate) async fn is_contradicted(&self, url: &Url, wanted: &Wanted) -> bool {
         wanted.class == Class::Package
             && wanted.digest().is_some()
-            && self.contradicted.get(&wanted.key(url)).is_some()
-            && self.find(url, wanted).await.is_none()
+            && self.handles().contradicted.get(&wanted.key(url)).is_some()
+            && self.handles().find(url, wanted).await.is_none()
     }
 
     /// Looks up the checksum again after upstream's content did not match `promised`. `named` is the classification of
@@ -120,7 +120,7 @@ impl Snapshots {
         named: &Classified,
         promised: &Wanted,
     ) -> Reconsidered {
-        let generations = &self.options.generations;
+        let generations = &self.handles().options.generations;
         let mut current = self.wanted(url, named, None).await;
         if self.is_contradicted(url, &current).await {
             if let Some(root) = generations.root_of(url) {
@@ -129,15 +129,15 @@ impl Snapshots {
             let newest = self.wanted(url, named, None).await;
             if newest.digest() == current.digest() {
                 let key = current.key(url);
-                let sources = self.options.all_sources(url, sources.to_vec());
+                let sources = self.handles().options.all_sources(url, sources.to_vec());
                 // A source is distrusted if it has recently sent content that did not match its checksum.
-                let are_distrusted = || sources.iter().all(|source| self.upstreams.is_distrusted(source));
-                let are_all_asked = self.contradicted.get(&key).unwrap_or_default();
+                let are_distrusted = || sources.iter().all(|source| self.handles().upstreams.is_distrusted(source));
+                let are_all_asked = self.handles().contradicted.get(&key).unwrap_or_default();
                 if are_all_asked || are_distrusted() {
                     return Reconsidered::Disputed(newest);
                 }
                 // The metadata still lists this checksum, so try upstream again.
-                self.contradicted.remove(&key);
+                self.handles().contradicted.remove(&key);
             }
             current = newest;
         }
@@ -158,7 +158,7 @@ impl Snapshots {
             return None;
         }
         let of_client = |root: &Url| self.state.client_roots.get(client?, root);
-        self.options.generations.promise(url, of_client).await.map(|promise| promise.digest)
+        self.handles().options.generations.promise(url, of_client).await.map(|promise| promise.digest)
     }
 
     /// Refreshes the metadata that lists the requested file. A client that requests a package without having fetched
@@ -170,8 +170,8 @@ impl Snapshots {
         }
         let is_followed = classified.class == Class::Package;
         let Some(client) = client.filter(|_| is_followed) else { return };
-        let Some(root) = self.options.generations.root_of(url) else { return };
-        let now = self.clock.now();
+        let Some(root) = self.handles().options.generations.root_of(url) else { return };
+        let now = self.handles().clock.now();
         if self.state.client_roots.of_connection(client, &root).is_some() {
             return;
         }
@@ -181,7 +181,7 @@ impl Snapshots {
         let following = tasks::spawn("follow", async move {
             let mut asking = pin!(snapshots.revalidate(&root, Demand::default()));
             let answered = timeout(FOLLOW_PATIENCE, &mut asking).await;
-            snapshots.state.followed.end(&root, answered == Ok(true), snapshots.clock.now());
+            snapshots.state.followed.end(&root, answered == Ok(true), snapshots.handles().clock.now());
             if answered.is_err() {
                 asking.await;
             }
@@ -195,25 +195,29 @@ impl Snapshots {
     /// boot loaders request kernels and images without it. If no list is known and the file is not cached yet, the
     /// default list of the installer tree is tried.
     async fn update_digest(&self, url: &Url, classified: &Classified) {
-        let (fetcher, generations) = (&self.fetcher, &self.options.generations);
+        let (fetcher, generations) = (&self.fetcher, &self.handles().options.generations);
         let mut list = generations.root_of(url);
-        if list.is_none() && fetcher.find(url, &classified.wanted()).await.is_none() {
+        if list.is_none() && fetcher.handles().find(url, &classified.wanted()).await.is_none() {
             list = digest_list(url);
         }
         let Some(list) = list else { return };
         // After a timeout the fetch continues, so that the next request can use its result.
         let answered = timeout(LIST_PATIENCE, self.revalidate(&list, Demand::default())).await.is_ok();
         // If upstream has removed the list, its checksums no longer apply.
-        if answered && generations.knows(&list) && fetcher.find(&list, &classify(&list).wanted()).await.is_none() {
+        if answered
+            && generations.knows(&list)
+            && fetcher.handles().find(&list, &classify(&list).wanted()).await.is_none()
+        {
             generations.forget(&list);
         }
     }
 
     /// Returns the name of the most recently requested configured repository whose top-level metadata this client has.
     pub(crate) fn repository_of(&self, client: Caller) -> Option<String> {
-        let outlooks = self.options.generations.outlooks().into_iter();
+        let outlooks = self.handles().options.generations.outlooks().into_iter();
         let used = outlooks.filter(|outlook| self.state.client_roots.get(client, &outlook.url).is_some());
-        let named = used.filter_map(|used| Some((used.asked_at, self.options.repos.name_of(&used.url)?.to_owned())));
+        let named =
+            used.filter_map(|used| Some((used.asked_at, self.handles().options.repos.name_of(&used.url)?.to_owned())));
         named.max().map(|(_, name)| name)
     }
 
@@ -221,16 +225,16 @@ impl Snapshots {
     /// there.
     pub(crate) fn note_handed_out(&self, client: Option<Caller>, url: &Url, root: Handing<'_>) {
         let Some(client) = client.filter(|_| root::place(url).is_some()) else { return };
-        self.options.generations.note_asked(url, self.clock.now());
+        self.handles().options.generations.note_asked(url, self.handles().clock.now());
         let note = |object| self.state.client_roots.note(client, url, object);
         match root {
             Handing::Stored(entry) => {
                 note(Some(entry.object.0));
                 // Rebuild the parsed record of the metadata if it has been lost from disk.
-                let Some(reading) = self.options.generations.relearn(url, entry.object.0) else { return };
+                let Some(reading) = self.handles().options.generations.relearn(url, entry.object.0) else { return };
                 let (snapshots, key) = (self.clone(), entry.key);
                 tasks::spawn("relearn", async move {
-                    if let Some(entry) = snapshots.store.lookup(key).await.unwrap_or_default() {
+                    if let Some(entry) = snapshots.handles().store.lookup(key).await.unwrap_or_default() {
                         snapshots.fetcher.read_metadata(&entry, reading).await;
                     }
                 });

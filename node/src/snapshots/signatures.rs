@@ -31,18 +31,18 @@ impl Snapshots {
     /// # Errors
     /// Fails if the signature cannot be fetched, is invalid or cannot be verified.
     pub(super) async fn bring_signature(&self, fetch: &Fetch, from: &Holder, root: &Arc<Entry>) -> Result<(), Fault> {
-        let (url, keyring) = (&fetch.url, self.options.keyring(&fetch.url));
+        let (url, keyring) = (&fetch.url, self.handles().options.keyring(&fetch.url));
         let mut signature = None;
         if let Some(Signature::Beside(beside)) = Signature::of(url) {
-            let used = self.store.lookup(beside.key_hash()).await.unwrap_or_default();
+            let used = self.handles().store.lookup(beside.key_hash()).await.unwrap_or_default();
             if keyring.is_none() && used.is_none() {
                 return Ok(());
             }
             // Keep the previous signature for clients that still have the previous metadata.
-            if let (Some(used), Some(old)) = (used, self.options.generations.current_root(url)) {
+            if let (Some(used), Some(old)) = (used, self.handles().options.generations.current_root(url)) {
                 let key = signature_key(&old);
-                if self.store.lookup(key).await.unwrap_or_default().is_none() {
-                    self.store.link(&used, key, beside.clone()).await;
+                if self.handles().store.lookup(key).await.unwrap_or_default().is_none() {
+                    self.handles().store.link(&used, key, beside.clone()).await;
                 }
             }
             signature = match from {
@@ -50,7 +50,7 @@ impl Snapshots {
                     let signature = self.fetch_signature(fetch, mirror, root).await?;
                     if signature.is_none() {
                         // The cached signature belongs to older metadata. Remove it so that clients get upstream's.
-                        let _ = self.store.remove(beside.key_hash()).await;
+                        let _ = self.handles().store.remove(beside.key_hash()).await;
                     }
                     signature
                 }
@@ -58,9 +58,9 @@ impl Snapshots {
                 Holder::Peer(peer) => {
                     let key = kept_under(root);
                     if self.fetcher.copy(key, *peer).await
-                        && let Ok(Some(entry)) = self.store.lookup(key).await
+                        && let Ok(Some(entry)) = self.handles().store.lookup(key).await
                     {
-                        self.store.link(&entry, beside.key_hash(), beside.clone()).await;
+                        self.handles().store.link(&entry, beside.key_hash(), beside.clone()).await;
                     }
                     None
                 }
@@ -74,7 +74,7 @@ impl Snapshots {
         });
         checked.inspect_err(|fault| {
             tracing::warn!(%url, %source, %fault, "rejected top-level metadata");
-            self.upstreams.distrust(source, fault);
+            self.handles().upstreams.distrust(source, fault);
         })
     }
 
@@ -83,32 +83,32 @@ impl Snapshots {
     async fn fetch_signature(&self, fetch: &Fetch, source: &Url, root: &Arc<Entry>) -> Result<Option<Vec<u8>>, Fault> {
         let both = (Signature::of(source), Signature::of(&fetch.url));
         let (Some(Signature::Beside(url)), Some(Signature::Beside(beside))) = both else { return Ok(None) };
-        let request = Request::new(Method::GET, url, fetch.request_fields(&self.hops));
-        let answer = self.upstreams.fetch(request).await?;
-        let has_end = answer.body.has_end() || self.options.keyring(&fetch.url).is_some();
+        let request = Request::new(Method::GET, url, fetch.request_fields(&self.handles().hops));
+        let answer = self.handles().upstreams.fetch(request).await?;
+        let has_end = answer.body.has_end() || self.handles().options.keyring(&fetch.url).is_some();
         let answer = small(answer).await?;
         if answer.status != StatusCode::OK || !has_end || is_page(&answer.body) {
             return Ok(None);
         }
-        let head = packages::stored_head(&answer.fields, self.clock.now());
+        let head = packages::stored_head(&answer.fields, self.handles().clock.now());
         let length = Some(answer.body.len() as u64);
         let plan = Plan::new(beside.clone(), kept_under(root), Class::MutableMetadata, head, length);
-        let entry = store_file(&self.store, plan, Cursor::new(answer.body.clone())).await?;
-        self.store.link(&entry, beside.key_hash(), beside).await;
+        let entry = store_file(&self.handles().store, plan, Cursor::new(answer.body.clone())).await?;
+        self.handles().store.link(&entry, beside.key_hash(), beside).await;
         Ok(Some(answer.body.to_vec()))
     }
 
     /// Returns whether cached top-level metadata has a valid signature, or needs none. The metadata may have been
     /// cached before the keyring was configured.
     pub(crate) async fn is_trusted(&self, url: &Url, root: &Arc<Entry>) -> bool {
-        let Some(keyring) = self.options.keyring(url) else { return true };
+        let Some(keyring) = self.handles().options.keyring(url) else { return true };
         let Some(kind) = Signature::of(url) else { return false };
         if self.state.trusted.get(&root.object.0).is_some() {
             return true;
         }
         let signature = match kind {
-            Signature::Beside(_) => match self.store.lookup(kept_under(root)).await {
-                Ok(Some(signature)) => content(&self.store, &signature).await.ok(),
+            Signature::Beside(_) => match self.handles().store.lookup(kept_under(root)).await {
+                Ok(Some(signature)) => content(&self.handles().store, &signature).await.ok(),
                 _ => return false,
             },
             Signature::Within => None,
@@ -123,7 +123,7 @@ impl Snapshots {
             None => return Err("the node cannot verify signatures for this repository type; remove `keyring`".into()),
             _ => {}
         }
-        let bytes = content(&self.store, root).await.map_err(|fault| fault.to_string())?;
+        let bytes = content(&self.handles().store, root).await.map_err(|fault| fault.to_string())?;
         let (keyring, _one_of_few) = (keyring.to_owned(), self.state.checking.acquire().await);
         let checked = tasks::blocking("verify", move || verify(&keyring, &bytes, signature.as_deref())).await;
         checked.map_err(|panic| panic.to_string())??;
@@ -143,28 +143,28 @@ impl Snapshots {
     ) -> Option<(Arc<Entry>, Outcome)> {
         let url = fetch.url.clone();
         let handed = client.and_then(|client| self.state.client_roots.get(client, root));
-        let object = handed.or_else(|| self.options.generations.current_root(root))?;
+        let object = handed.or_else(|| self.handles().options.generations.current_root(root))?;
         let key = signature_key(&object);
-        let kept = self.store.lookup(key).await.unwrap_or_default();
-        if self.options.generations.current_root(root) != Some(object) {
+        let kept = self.handles().store.lookup(key).await.unwrap_or_default();
+        if self.handles().options.generations.current_root(root) != Some(object) {
             return Some((kept?, Outcome::Hit));
         }
         let kept = match kept {
             Some(kept) => kept,
             None => {
-                let used = self.store.lookup(url.key_hash()).await.unwrap_or_default()?;
-                self.store.link(&used, key, url.clone()).await?
+                let used = self.handles().store.lookup(url.key_hash()).await.unwrap_or_default()?;
+                self.handles().store.link(&used, key, url.clone()).await?
             }
         };
-        if self.decide(&fetch.wanted, Some(&kept), demand) == Reuse::Serve {
+        if self.handles().decide(&fetch.wanted, Some(&kept), demand) == Reuse::Serve {
             return Some((kept, Outcome::Hit));
         }
-        self.telemetry.revalidated();
+        self.handles().telemetry.revalidated();
         let fetch = Fetch { cached: Some(kept.clone()), insist: demand.revalidate, ..fetch };
         match self.fetch(fetch).await.0 {
             Fetched::Download(download) => match download.stored().await {
                 Some(new) if self.belongs_to(&new, root, &object).await => {
-                    let linked = self.store.link(&new, key, url).await?;
+                    let linked = self.handles().store.link(&new, key, url).await?;
                     Some((linked, Outcome::RefreshModified))
                 }
                 _ => Some((kept, Outcome::RefreshUnmodified)),
@@ -179,16 +179,16 @@ impl Snapshots {
     /// Returns whether a newly fetched signature belongs to the metadata `object`. It does if upstream still serves
     /// that metadata and the signature passes any configured keyring check.
     async fn belongs_to(&self, signature: &Arc<Entry>, root: &Url, object: &ContentId) -> bool {
-        let Some(stored) = self.store.lookup(root.key_hash()).await.unwrap_or_default() else { return true };
-        let fetch = Fetch::new(self.options.repos.resolve(root), classify(root).wanted());
+        let Some(stored) = self.handles().store.lookup(root.key_hash()).await.unwrap_or_default() else { return true };
+        let fetch = Fetch::new(self.handles().options.repos.resolve(root), classify(root).wanted());
         let fetch = Fetch { cached: Some(stored.clone()), insist: true, ..fetch };
         let is_current = match self.fetch(fetch).await.0 {
             Fetched::Confirmed => stored.object.0 == *object,
             Fetched::Replaced(new) => new.object.0 == *object,
             _ => false,
         };
-        let Some(keyring) = self.options.keyring(root).filter(|_| is_current) else { return is_current };
-        match content(&self.store, signature).await {
+        let Some(keyring) = self.handles().options.keyring(root).filter(|_| is_current) else { return is_current };
+        match content(&self.handles().store, signature).await {
             Ok(bytes) => self.check(keyring, &stored, Some(bytes)).await.is_ok(),
             Err(_) => false,
         }
@@ -196,7 +196,7 @@ impl Snapshots {
 
     /// Returns the key of the current root's signature, if this is the URL of one.
     pub(crate) fn signature_name(&self, url: &Url) -> Option<KeyHash> {
-        let root = self.options.generations.current_root(&Signature::root_of(url)?)?;
+        let root = self.handles().options.generations.current_root(&Signature::root_of(url)?)?;
         Some(signature_key(&root))
     }
 }

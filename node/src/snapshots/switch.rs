@@ -38,13 +38,13 @@ impl Snapshots {
         let mut lacking = None;
         for (digest, size) in permitted.versions().take(VERSIONS_MAX) {
             let wanted = fetch.wanted.clone().promised(&Promise { digest, size });
-            if let Some(entry) = self.find(&fetch.url, &wanted).await {
+            if let Some(entry) = self.handles().find(&fetch.url, &wanted).await {
                 if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
                     return Fetched::Confirmed;
                 }
                 // The permitted version is already cached, possibly under another URL.
                 let url = &fetch.url;
-                let Some(linked) = self.store.link(&entry, url.key_hash(), url.clone()).await else {
+                let Some(linked) = self.handles().store.link(&entry, url.key_hash(), url.clone()).await else {
                     return Fetched::Failed(Fault::internal(
                         "The cached file was removed while this request was being handled. Try again.",
                     ));
@@ -58,7 +58,7 @@ impl Snapshots {
                 Fetched::Download(download) => {
                     // The file is small, so verify it completely before serving any of it.
                     if let Some(entry) = download.stored().await {
-                        self.store.pair(&entry).await;
+                        self.handles().store.pair(&entry).await;
                         return Fetched::Download(download);
                     }
                     if download.was_refused_by_store() {
@@ -67,11 +67,11 @@ impl Snapshots {
                     Fetched::Failed(Fault::internal("no mirror has the version that the metalink lists"))
                 }
                 Fetched::Replaced(entry) => {
-                    self.store.pair(&entry).await;
+                    self.handles().store.pair(&entry).await;
                     return Fetched::Replaced(entry);
                 }
                 // The mirror has a version of the permitted length, but this node cannot store it.
-                passed @ Fetched::Unshared(_, StatusCode::OK) if self.store.is_degraded() => return passed,
+                passed @ Fetched::Unshared(_, StatusCode::OK) if self.handles().store.is_degraded() => return passed,
                 other => other,
             };
             // An unreachable upstream has no older version either.
@@ -132,10 +132,10 @@ impl Snapshots {
             Err((fault, answer)) => (fault, answer.map(Fetched::unshared)),
         };
         // A signature can be verified only for stored metadata.
-        match unstored.filter(|_| self.options.keyring(&fetch.url).is_none()) {
+        match unstored.filter(|_| self.handles().options.keyring(&fetch.url).is_none()) {
             Some(fetched) => {
                 // The checksums of the old generation do not apply to clients that have the new one.
-                self.options.generations.forget(&fetch.url);
+                self.handles().options.generations.forget(&fetch.url);
                 fetched
             }
             None => Fetched::Failed(fault),
@@ -147,20 +147,20 @@ impl Snapshots {
             download.stored().await.ok_or_else(|| Fault::internal("the new top-level metadata is incomplete"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
-                confirm_again(&self.store, cached, &entry.head);
+                confirm_again(&self.handles().store, cached, &entry.head);
                 Ok(Fetched::Confirmed)
             }
             None => self.switch_to(fetch, from, &entry).await,
         };
-        let _ = self.store.remove(entry.key).await;
+        let _ = self.handles().store.remove(entry.key).await;
         switched
     }
 
     async fn switch_to(&self, fetch: &Fetch, from: &Holder, entry: &Arc<Entry>) -> Result<Fetched, Fault> {
-        let (url, generations) = (&fetch.url, &self.options.generations);
+        let (url, generations) = (&fetch.url, &self.handles().options.generations);
         self.bring_signature(fetch, from, entry).await?;
         let place = root::place(url).ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
-        let blob = self.store.open_blob(entry).await?;
+        let blob = self.handles().store.open_blob(entry).await?;
         let read = tasks::blocking("read a root", move || root::read(place.kind, &root::bytes_of(blob.reader())?));
         // Metadata that cannot be parsed is served without these checks.
         if let (Ok(Ok(listing)), Some(cached)) = (read.await, &fetch.cached) {
@@ -177,17 +177,17 @@ impl Snapshots {
         // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.learn(url, entry).await;
         let gone = || Fault::internal("the new top-level metadata was removed from the cache during the update");
-        let linked = self.store.link(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
+        let linked = self.handles().store.link(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
         Ok(Fetched::Replaced(linked))
     }
 
     /// Fetches the files of the next generation whose previous versions clients use. Returns whether the generation is
     /// complete enough to serve.
     async fn is_whole_enough(&self, fetch: &Fetch, from: &Holder, cached: &Entry, next: &Listing) -> bool {
-        let (url, held_back) = (&fetch.url, &self.held_back);
+        let (url, held_back) = (&fetch.url, &self.handles().held_back);
         let mut in_use = Vec::new();
-        for (old, new) in self.options.generations.parts(url, next) {
-            if is_in_use(&self.store, &old).await {
+        for (old, new) in self.handles().options.generations.parts(url, next) {
+            if is_in_use(&self.handles().store, &old).await {
                 in_use.push(new);
             }
         }
@@ -207,7 +207,7 @@ impl Snapshots {
                     // A file that one generation lacks is likely to be missing from the next too, so the wait restarts
                     // only after a complete generation.
                     let since = if flaw == Flaw::Unfinished { cached.confirmed_at() } else { Timestamp::default() };
-                    held_back.goes_on(fetch.key, flaw, since, self.clock.now())
+                    held_back.goes_on(fetch.key, flaw, since, self.handles().clock.now())
                 }
                 // The download has already used up the hold-back time.
                 Err(_) => false,
@@ -234,14 +234,14 @@ impl Snapshots {
         if let (Holder::Peer(peer), Some(key)) = (from, listed.promise.digest.content_key()) {
             fetcher.copy(key, *peer).await;
         }
-        if fetcher.find(&listed.url, &wanted).await.is_some() {
+        if fetcher.handles().find(&listed.url, &wanted).await.is_some() {
             return Ok(());
         }
-        let mut named = self.options.repos.resolve(&listed.url);
+        let mut named = self.handles().options.repos.resolve(&listed.url);
         if let Some(hashed) = by_hash(listed).filter(|_| is_by_hash) {
             // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
             // URL.
-            named.sources.splice(0..0, self.options.repos.resolve(&hashed).sources);
+            named.sources.splice(0..0, self.handles().options.repos.resolve(&hashed).sources);
         }
         let flaw = match fetcher.fetch(Fetch::new(named, wanted.clone())).await.0 {
             Fetched::Download(download) => {
@@ -252,11 +252,11 @@ impl Snapshots {
                 Flaw::Unfinished
             }
             // Upstream has the file, and clients will get it unstored.
-            Fetched::Unshared(_, StatusCode::OK) if self.store.is_degraded() => return Ok(()),
+            Fetched::Unshared(_, StatusCode::OK) if self.handles().store.is_degraded() => return Ok(()),
             Fetched::Small(_) | Fetched::Unshared(..) => Flaw::Lacking,
             _ => Flaw::Unfinished,
         };
-        fetcher.find(&listed.url, &wanted).await.map(|_| ()).ok_or(flaw)
+        fetcher.handles().find(&listed.url, &wanted).await.map(|_| ()).ok_or(flaw)
     }
 }
 

@@ -97,7 +97,7 @@ impl Parts {
     /// Returns the files that match `name`, each with its past requests.
     async fn files_named(&self, name: String) -> Result<Vec<(Url, Vec<Request>)>, Fault> {
         let (store, generations, telemetry) =
-            (self.proxy.store.clone(), self.generations.clone(), self.telemetry.clone());
+            (self.proxy.handles().store.clone(), self.generations.clone(), self.telemetry.clone());
         let search = move || {
             let asked = requests(&telemetry, part_of(&name), |url| is_called(url, &name));
             (stored(&store, &name), listed(&generations, &name), asked)

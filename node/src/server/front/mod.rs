@@ -66,7 +66,7 @@ pub struct Front {
 impl Front {
     /// None where the configuration names no central proxy.
     pub fn new(service: Arc<ClientService>, config: &config::CentralProxy) -> Option<Arc<Self>> {
-        let central = Central::new(config, service.proxy.upstreams.clone())?;
+        let central = Central::new(config, service.proxy.handles().upstreams.clone())?;
         let places = || Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let verdicts = config.login_for_packages.then(|| Verdicts::new(service.clock.clone()));
         Some(Arc::new(Self { service, central, verdicts, places: places(), unfinished: places() }))

@@ -275,7 +275,7 @@ async fn of_the_head_alone_nothing_follows() {
     let (reply, ended) = node.ask(head, async |reply| reply).await;
     assert!(matches!(reply, Ok(Reply::GrowingHead(Growing { total: Some(5), .. }))), "{reply:?}");
     assert_eq!(ended, Ended::Sent);
-    node.fetcher.downloads.suspend_all().await;
+    node.fetcher.handles().downloads.suspend_all().await;
 }
 
 #[tokio::test]
@@ -356,7 +356,7 @@ async fn a_download_that_breaks_off_says_so() {
         let mut following = growing(reply);
         server.write_all(b"abc").await.unwrap();
         follow_until(&mut following, &mut Vec::new(), 3).await;
-        node.fetcher.downloads.suspend_all().await;
+        node.fetcher.handles().downloads.suspend_all().await;
         following.next().await
     };
     let (end, ended) = node.ask(question(origin.url().as_str()), hear).await;
@@ -367,7 +367,7 @@ async fn a_download_that_breaks_off_says_so() {
 async fn a_download_that_is_about_to_begin_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(&dir);
-    let expectation = node.fetcher.downloads.announce(Url::parse(A).unwrap().key_hash());
+    let expectation = node.fetcher.handles().downloads.announce(Url::parse(A).unwrap().key_hash());
     let (mine, theirs) = duplex(1024);
     // The peer is told again and again that the node is alive: it does not give up.
     let patience = TransferPatience { first_byte: ALIVE_EVERY * 3, stall: LONG };
