@@ -121,7 +121,7 @@ fn begin(trial: &Trial, path: &str, part: usize) -> Connection {
 }
 
 /// It is stopped while one client waits for upstream and another one takes nothing any more.
-fn shutdown_lets_clients_finish(trial: &Trial, stop: &str) {
+fn a_stop_lets_clients_finish(trial: &Trial, stop: &str) {
     let (machine, origin) = (&trial.machine, &trial.origin);
     let waits = content(3, 3_000_000);
     origin.put("/waits-1-1.noarch.rpm", Page::new(waits.clone()).with(Trouble::StallAt(1_000_000)));
@@ -178,7 +178,7 @@ fn container_image_builds_and_runs() {
     // Podman asks for it by a timer.
     machine.wait_for("it is healthy", || inspect(machine, "container")["State"]["Health"]["Status"] == "healthy");
 
-    shutdown_lets_clients_finish(&trial, &stop);
+    a_stop_lets_clients_finish(&trial, &stop);
     machine.shell(&remove);
     up();
     let after = trial.status();
