@@ -1,5 +1,6 @@
-//! apk, which no other distribution packages: what apk-tools' libfetch sends and how it reads the answers, byte for byte
-//! (libfetch/http.c and src/io_url_libfetch.c of apk-tools), against a generated repository.
+//! Tests an emulated apk client against a generated repository, because other distributions do not package apk. The
+//! emulation sends requests and reads responses exactly as libfetch does (`libfetch/http.c` and `src/io_url_libfetch.c`
+//! in apk-tools).
 
 use std::io::Write;
 use std::path::Path;
@@ -12,17 +13,17 @@ use imirror_tests::origin::{Origin, Page};
 
 pub(super) const INDEX: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
 
-/// The file that apk has already.
+/// The state of apk's local copy of a file.
 #[derive(Clone, Copy)]
 enum Have<'a> {
     Nothing,
-    /// `apk update`: whatever it has, it wants to know.
+    /// `apk update` requests the current version regardless of its local copy.
     Refresh,
-    /// Since when it has it.
+    /// apk has had a copy since this date.
     Since(&'a str),
 }
 
-/// One run of apk. It keeps a connection only if the answer says so in these very words.
+/// One run of apk. apk reuses a connection only if the response explicitly allows keep-alive.
 struct Apk<'a> {
     node: &'a Node,
     origin: &'a Origin,
@@ -50,7 +51,7 @@ impl<'a> Apk<'a> {
             .send(&format!("GET {target} HTTP/1.1\r\n{condition}Host: {host}\r\nUser-Agent: libfetch/2.0\r\n\r\n"));
         let answer = connection.answer(false).expect("an answer");
         assert!(answer.complete, "{path}");
-        // Without a length it takes whatever comes for the whole.
+        // Without a `Content-Length`, apk would accept a truncated body as complete.
         let length = answer.field("content-length").map(|length| length.parse().unwrap());
         assert!(answer.status == 304 || length == Some(answer.body.len()), "{:?}", answer.fields);
         let is_kept = answer.field("connection").is_some_and(|value| value.eq_ignore_ascii_case("keep-alive"));
@@ -59,7 +60,7 @@ impl<'a> Apk<'a> {
         answer
     }
 
-    /// `apk update && apk fetch hello`: the package of the version that the index names, as long as it says.
+    /// Emulates `apk update && apk fetch hello`. Returns the version listed in the index and the downloaded package.
     fn update_and_fetch(&mut self) -> (String, Vec<u8>) {
         let index = self.get(INDEX, Have::Refresh);
         assert_eq!(index.status, 200);
@@ -74,7 +75,7 @@ pub(super) fn package_path(version: &str) -> String {
     format!("/v3.20/main/x86_64/hello-{version}.apk")
 }
 
-/// Makes a folder into a `.tar.gz`.
+/// Packs a directory into a `.tar.gz` archive.
 fn archive(folder: &Path) -> Vec<u8> {
     let output =
         Command::new("bsdtar").args(["-cz", "--format", "ustar", "-f", "-", "-C"]).arg(folder).arg(".").output();
@@ -83,7 +84,7 @@ fn archive(folder: &Path) -> Vec<u8> {
     output.stdout
 }
 
-/// A repository with one package: control and data segments one after the other, and an index that names it.
+/// Publishes an index and one package, which consists of a control segment followed by a data segment.
 pub(super) fn publish(origin: &Origin, version: &str, seed: u64, date: &str) -> Vec<u8> {
     let folder = |files: &[(&str, Vec<u8>)]| {
         let folder = tempfile::tempdir().unwrap();
@@ -99,7 +100,7 @@ pub(super) fn publish(origin: &Origin, version: &str, seed: u64, date: &str) -> 
     package
 }
 
-/// Version and size of the one package in an index.
+/// Returns the version and size of the only package in an index.
 pub(super) fn read_index(index: &[u8]) -> (String, usize) {
     let mut unpack = Command::new("bsdtar");
     unpack.args(["-xO", "-f", "-", "./APKINDEX"]).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -151,7 +152,7 @@ fn a_client_that_fetched_an_older_index_late_gets_the_newer_one() {
     let node = Node::start(&[origin.address()], "");
     let mut apk = Apk::new(&node, &origin, true);
     apk.get(INDEX, Have::Nothing);
-    // Upstream has a newer index and is down: the client gets the older one on Wednesday, and that day is what it remembers.
+    // Upstream has a newer index but is down. The client gets the older index on Wednesday and records that date.
     publish(&origin, "1.1-r0", 2, "Tue, 03 Jan 2023 03:04:05 GMT");
     origin.set_down(true);
     assert_eq!(read_index(&apk.get(INDEX, Have::Nothing).body).0, "1.0-r0");
@@ -175,7 +176,7 @@ fn missing_file_gets_a_complete_error_response() {
     }
 }
 
-/// apk knows one place for each repository. A server may refuse the node and serve the client.
+/// apk has only one URL for each repository, and a server can refuse the node while it still serves the client.
 #[test]
 fn apk_falls_back_to_upstream_when_the_node_is_refused() {
     let origin = Origin::start();

@@ -1,4 +1,5 @@
-//! Clients whose nodes do not answer: one of two is off, or the client is on another network, where packets to them vanish.
+//! Tests clients whose nodes do not respond, either because one of two nodes is down or because the client is on
+//! another network that drops packets to them.
 
 use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
@@ -28,7 +29,7 @@ fn client_uses_the_second_node_when_the_first_is_down() {
          curl -fsS http://{}/-/setup | sh",
         nodes[0].address()
     ));
-    // All it gets, it gets from a node.
+    // Make the origin unreachable, so that every download must come from a node.
     let server = origin.address().rsplit_once(':').unwrap().0;
     client.shell(&format!("ip route add unreachable {server}"));
     let first = client.shell("sed q /usr/local/lib/imirror/nodes");
@@ -37,7 +38,7 @@ fn client_uses_the_second_node_when_the_first_is_down() {
     let got = downloads();
     nodes[first].kill();
     assert_eq!(downloads(), got, "the digests of the packages");
-    // On another network.
+    // Simulate another network, where the origin is reachable and the nodes are not.
     client.shell(&format!("ip route del unreachable {server}; nft 'add table ip away; add chain ip away out {{ type filter hook output priority 0; }}'"));
     client.shell("nft add rule ip away out tcp dport 3142 drop");
     assert_eq!(downloads(), got, "past the nodes");

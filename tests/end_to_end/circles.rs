@@ -1,5 +1,5 @@
-//! Proxies that lead in a circle: refused whichever way they are built, after a round at most, and with a Squid among them the
-//! client is served all the same.
+//! Tests proxy loops. Every kind of loop is detected within one round. If Squid is part of the loop, the client is
+//! still served.
 
 use std::process::Output;
 
@@ -18,7 +18,7 @@ fn text(answer: &Answer) -> String {
     String::from_utf8_lossy(&answer.body).into_owned()
 }
 
-/// Requests for something that a node has had, which has been stopped.
+/// Counts the matching requests in the access log of a stopped node.
 fn asked(node: &Node, what: &str) -> usize {
     let log = std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
     log.lines().filter(|line| line.contains(what)).count()
@@ -44,7 +44,7 @@ fn request_that_already_passed_through_the_site_is_refused() {
         let tunnel = nodes[0].ask("CONNECT", "example.org:443", "example.org:443", &[field]);
         assert_eq!(tunnel.status, 508, "{field}: {}", text(&tunnel));
     }
-    // Nodes of other sites, and others of that name, are proxies like any other.
+    // Nodes of other sites, and other proxies with the same name as this node, do not indicate a loop.
     for field in ["Via: 1.1 lab7 (imirror), 1.1 lab1 (squid)", "CDN-Loop: imirror-0000000000000000"] {
         assert_eq!(nodes[0].get_with(&origin.url(DEB), &[field]).status, 200, "{field}");
         assert_eq!(nodes[0].get_with(&origin.url("/index.html"), &[field]).status, 200, "{field}");
@@ -54,7 +54,7 @@ fn request_that_already_passed_through_the_site_is_refused() {
     assert!(page["via"].starts_with("1.1 lab7 (imirror), ") && page["cdn-loop"].ends_with(&id), "{page:?}");
 }
 
-/// Returns the message of a node that does not start.
+/// Returns the error message of a node that refuses to start.
 fn refused(node: &Node) -> String {
     let Output { status, stderr, .. } = node.command(&["run"]).output().unwrap();
     assert!(!status.success());
@@ -67,7 +67,7 @@ fn node_refuses_to_be_its_own_proxy_or_mirror() {
     let said = refused(&Node::new(address, &[], &format!("proxy = \"http://{address}\"\n")));
     assert!(said.contains(&format!("`[upstream] proxy` = {address} is this node itself")), "{said}");
 
-    // By a name that is found out to be its own.
+    // The parent proxy has a host name that resolves to the node itself.
     let node = Node::start_at(address, &[], &format!("proxy = \"http://localhost:{}\"\n", address.port()));
     for answer in [
         node.get("http://repo.example.org/a_1_all.deb"),
@@ -91,7 +91,7 @@ fn node_refuses_to_be_its_own_proxy_or_mirror() {
 
 #[test]
 fn loop_between_two_nodes_is_detected() {
-    // Of one site, then of two.
+    // Test two nodes of the same site, and then nodes of different sites.
     for is_one in [true, false] {
         let addresses = addresses(2);
         let proxy = |place: usize| format!("proxy = \"http://{}\"\n", addresses[1 - place]);
@@ -115,14 +115,14 @@ fn loop_between_two_nodes_is_detected() {
         ] {
             let method = if is_tunnel { "CONNECT" } else { "GET" };
             let answer = nodes[0].ask(method, target, "repo.example.org", &[]);
-            // Other content is passed on as it came.
+            // For other content, the error response passes through unchanged.
             assert!(matches!(answer.status, 502 | 508), "{target}: {} {}", answer.status, text(&answer));
             let said = text(&answer);
             assert!(said.contains("loop") || said.contains("with 502"), "{target}: {said}");
         }
         nodes.iter_mut().for_each(Node::stop);
         let all: usize = nodes.iter().map(|node| asked(node, "repo.example.org")).sum();
-        // A node that asks a second later whether the host is back adds as many as a request.
+        // If a node probes the host a second later, the probe adds as many log lines as a request does.
         assert!((8..=24).contains(&all), "{all} requests of four: once round each");
     }
 }
@@ -135,7 +135,7 @@ fn loop_between_a_node_and_squid_is_detected() {
         let proxy = format!("proxy = \"http://{}\"\n", squid.address());
         let mut nodes = site_on(&addresses(2), &[origin.address()], |_| proxy.clone());
         let lines = snippet(&nodes[0], &[]);
-        // Without the lines that keep Squid from it the nodes see it.
+        // Remove the Squid settings that prevent the loop, so that the nodes have to detect it.
         let lines: String = lines
             .lines()
             .filter(|line| is_told || !line.contains(" deny imirror_"))
@@ -156,7 +156,8 @@ fn loop_between_a_node_and_squid_is_detected() {
         nodes.iter_mut().for_each(Node::stop);
         for number in 0..8 {
             let all: usize = nodes.iter().map(|node| asked(node, &format!("/p{number}_1_amd64.deb"))).sum();
-            // Else Squid tries both, each of which asks Squid, which asks the one of them whose package it is.
+            // Without those settings, Squid tries both nodes. Each node contacts Squid, which forwards to the node
+            // responsible for the package.
             assert!(all == 1 || !is_told && all <= 4, "{is_told}: {all} requests");
         }
     }
@@ -186,7 +187,7 @@ fn loop_through_a_squid_rewrite_is_detected() {
     assert_eq!(asked(&nodes[0], "b_1_all.deb"), 0, "what comes from a node goes to none");
 }
 
-/// A Squid that hides whom requests have passed through, and is told nothing: the other field shows the circle.
+/// If Squid strips `Via` and has no settings that prevent the loop, the `CDN-Loop` header still reveals it.
 #[test]
 fn loop_is_detected_when_squid_hides_via() {
     let origin = Origin::start();
@@ -205,6 +206,6 @@ fn loop_is_detected_when_squid_hides_via() {
     assert_eq!(origin.seen(DEB).len(), 1);
     nodes.iter_mut().for_each(Node::stop);
     let all: usize = nodes.iter().map(|node| asked(node, DEB)).sum();
-    // Squid tries both, each of which asks Squid, which asks the one of them whose package it is.
+    // Squid tries both nodes. Each node contacts Squid, which forwards to the node responsible for the package.
     assert!((2..=4).contains(&all), "{all} requests");
 }

@@ -1,5 +1,5 @@
-//! `imirror client-config --apply` and `--undo` with the real package managers while nodes come and go: what is there is used,
-//! and without any node the client goes on by itself.
+//! Tests `imirror client-config --apply` and `--undo` with real package managers while nodes start and stop. The client
+//! uses any node that is up, and otherwise falls back to upstream.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::clients::{deb_repository, pacman_repository, rpm_repository};
 use crate::setup::{APT, APT_SETTINGS, Machine, PACMAN, ZYPPER};
 
-/// At an address of its own: apt gives up an address, whatever the port.
+/// Starts a node on its own IP address, because apt skips all ports of an address after one connection fails.
 fn node(last: u8, origin: &Origin) -> Node {
     Node::start_at(SocketAddr::from(([127, 0, 0, last], free_port().port())), &[origin.address()], "")
 }
@@ -27,15 +27,15 @@ fn to_clients(node: &Node) -> u64 {
     node.status()["traffic"]["bytes_to_clients"].as_u64().unwrap()
 }
 
-/// A client whose configuration is changed.
+/// A client machine whose configuration the test changes.
 struct Client<'a> {
     family: &'a str,
     origin: &'a Origin,
-    /// Ends the names of packages.
+    /// The file name suffix of packages.
     suffix: &'a str,
     package: Vec<u8>,
     machine: Machine,
-    /// As a client that has nothing yet; says the package's SHA-256.
+    /// A script that downloads the package with an empty client cache and prints its SHA-256.
     download: &'a str,
 }
 
@@ -44,12 +44,12 @@ impl Client<'_> {
         self.machine.sh(&format!("{} client-config {} {}", program().display(), self.family, flags.join(" ")))
     }
 
-    /// Downloads; so many packages have to come from the origin for it.
+    /// Downloads the package and asserts that the origin sent `packages` more copies of it.
     fn costs(&self, packages: usize, why: &str) {
         let all = self.origin.sent(self.suffix) + packages * self.package.len();
         let said = self.machine.sh(self.download);
         assert!(said.contains(&sha256(&self.package)), "{why}: {said}");
-        // The origin counts what it has sent, which may be after it has come.
+        // The origin can update its byte count after the client has received the data.
         let deadline = Instant::now() + Duration::from_secs(30);
         while self.origin.sent(self.suffix) < all && Instant::now() < deadline {
             std::thread::yield_now();
@@ -57,7 +57,7 @@ impl Client<'_> {
         assert_eq!(self.origin.sent(self.suffix), all, "{why}: {said}");
     }
 
-    /// Two nodes that know nothing of each other come and go.
+    /// Checks downloads while two independent nodes start and stop.
     fn while_nodes_come_and_go(&self) {
         let (mut first, mut second) = (node(2, self.origin), node(3, self.origin));
         let before = self.machine.configuration();
@@ -101,7 +101,7 @@ impl Client<'_> {
     }
 }
 
-/// With a repository that `make` makes; BASE in the files is its URL.
+/// Runs the test against a repository created by `make`. `BASE` in `files` is replaced with the repository URL.
 fn with_a_repository(family: &str, make: fn(&Path) -> PathBuf, suffix: &str, files: &[(&str, &str)], download: &str) {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(make(tree.path())).unwrap();
@@ -156,7 +156,7 @@ fn without_permission_nothing_changes() {
     }
     let readable = std::os::unix::fs::PermissionsExt::from_mode(0o555);
     std::fs::set_permissions(&local, readable).unwrap();
-    // Root without its privileges is an ordinary user.
+    // Dropping all capabilities makes root subject to file permissions.
     let mut apply = Command::new("setpriv");
     apply.args(["--bounding-set=-all", "--inh-caps=-all"]).arg(program());
     let ran =

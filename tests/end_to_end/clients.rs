@@ -1,5 +1,5 @@
-//! Real package managers against generated repositories, through the proxy and through the mirror path: the second client
-//! costs no package byte.
+//! Tests real package managers against generated repositories, through the proxy and through the mirror path. The
+//! second client must cause no package download from upstream.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -33,8 +33,8 @@ pub(super) fn find(folder: &Path, suffix: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Two clients in turn by each way in; `client` gets the node's address, whether to use it as a proxy, and an empty folder,
-/// and returns the package as it got it.
+/// Runs two clients through the proxy and two through the mirror path, one at a time. `client` receives the node,
+/// whether to use it as a proxy, and an empty directory. It returns the downloaded package.
 fn two_by_two(origin: &Origin, package: &Path, suffix: &str, client: impl Fn(&Node, bool, &Path) -> Vec<u8>) {
     two_by_two_of(&Node::start(&[origin.address()], ""), origin, package, suffix, client);
 }
@@ -57,7 +57,7 @@ fn two_by_two_of(
     assert_eq!(origin.sent(suffix), wanted.len(), "four clients, one download");
 }
 
-/// Makes `repo` below a folder; returns its one package.
+/// Creates a Debian repository in `root/repo` and returns the path of its only package.
 pub(super) fn deb_repository(root: &Path) -> PathBuf {
     let build = root.join("build");
     std::fs::create_dir_all(build.join("DEBIAN")).unwrap();
@@ -79,7 +79,7 @@ pub(super) fn deb_repository(root: &Path) -> PathBuf {
     package
 }
 
-/// `apt-get update` and `apt-get download` in a folder of its own.
+/// Runs `apt-get update` and `apt-get download` with all state in `folder`.
 pub(super) fn apt_get(base: &str, proxy: &str, folder: &Path) -> Vec<u8> {
     apt_update(base, proxy, folder);
     apt_download(proxy, folder)
@@ -89,20 +89,20 @@ pub(super) fn apt_update(base: &str, proxy: &str, folder: &Path) {
     run(apt_command(&format!("deb [trusted=yes arch=amd64] {base} stable main\n"), proxy, folder).arg("update"));
 }
 
-/// After an update.
+/// Downloads the test package. The package index must have been updated first.
 pub(super) fn apt_download(proxy: &str, folder: &Path) -> Vec<u8> {
     run(apt(proxy, folder).args(["download", "imirror-hello"]));
     std::fs::read(find(folder, "imirror-hello_1.0_all.deb").pop().expect("a package")).unwrap()
 }
 
-/// Downloads what an installation needs, after an update; returns the names of the files.
+/// Downloads `package` and its dependencies and returns the file names. The package index must have been updated first.
 pub(super) fn apt_install(proxy: &str, folder: &Path, package: &str) -> Vec<String> {
     run(apt(proxy, folder).args(["--yes", "--allow-unauthenticated", "--download-only", "install", package]));
     let files = find(&folder.join("cache/archives"), ".deb").into_iter();
     files.map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect()
 }
 
-/// apt-get in a folder of its own, with these sources.
+/// Builds an `apt-get` command that uses `sources` and keeps all state in `folder`.
 pub(super) fn apt_command(sources: &str, proxy: &str, folder: &Path) -> Command {
     for part in ["state/lists/partial", "cache/archives/partial", "etc/apt.conf.d", "etc/preferences.d"] {
         std::fs::create_dir_all(folder.join(part)).unwrap();
@@ -180,14 +180,14 @@ pub(super) fn rpm_repository(root: &Path) -> PathBuf {
     package
 }
 
-/// Downloads the package of a repository that these lines say how to reach.
+/// Builds a dnf command that downloads the test package from the repository configured by `lines`.
 pub(super) fn dnf_install(lines: &str, folder: &Path) -> Command {
     let mut command = dnf_command(lines, folder);
     command.args(["install", "--downloadonly", "imirror-hello"]);
     command
 }
 
-/// dnf in a folder of its own, with these lines for its repository.
+/// Builds a dnf command that keeps all state in `folder` and uses `lines` as its repository configuration.
 pub(super) fn dnf_command(lines: &str, folder: &Path) -> Command {
     std::fs::create_dir_all(folder.join("repos")).unwrap();
     std::fs::write(folder.join("repos/a.repo"), format!("[a]\nname=a\ngpgcheck=0\n{lines}")).unwrap();
@@ -205,7 +205,7 @@ pub(super) fn dnf_command(lines: &str, folder: &Path) -> Command {
     command
 }
 
-/// Returns the package that it has downloaded.
+/// Returns the package that dnf has downloaded into `folder`.
 pub(super) fn dnf_has(folder: &Path) -> Vec<u8> {
     std::fs::read(find(folder, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
 }
@@ -261,10 +261,10 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
     });
 }
 
-/// The file of the one package of [`pacman_repository`].
+/// The file name of the only package in [`pacman_repository`].
 pub(super) const PACMAN_PACKAGE: &str = "imirror-hello-1.0-1-any.pkg.tar.gz";
 
-/// Makes `repo` below a folder, the repository `lab`; returns its one package.
+/// Creates the pacman repository `lab` in `root/repo` and returns the path of its only package.
 pub(super) fn pacman_repository(root: &Path) -> PathBuf {
     let repo = root.join("repo");
     std::fs::create_dir_all(root.join("pkg/usr/share/hello")).unwrap();

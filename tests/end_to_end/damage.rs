@@ -1,4 +1,4 @@
-//! Damaged lists and indexes: what can be had again stops nobody.
+//! Tests that the node keeps serving when its catalogue or store index is damaged, since both can be rebuilt.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use super::repositories::{pool, publish, update};
 
 const PAGE: usize = 4096;
 
-/// Overwrites the beginning of some pages that name packages, as the seed says.
+/// Overwrites the start of some pages that contain package names. `seed` selects the pages.
 pub(crate) fn damage(path: &Path, seed: u64, pages: usize) {
     let bytes = std::fs::read(path).unwrap();
     let names = |page: &[u8]| page.windows(6).any(|text| text == b"_1.deb");
@@ -47,7 +47,7 @@ fn damaged_index_pages_lose_no_cached_object() {
         node.stop();
         damage(&node.dir().join("cache/index.redb"), seed, 1 + seed as usize % 3);
         node.run();
-        // A new object is stored at once, whatever has become of the rest.
+        // A new object must be stored immediately, regardless of the damage to the index.
         origin.put(&name(stored), Page::new(content(stored, 3000)));
         stored += 1;
         (0..stored).rev().for_each(|i| check(&node, i));
@@ -72,7 +72,7 @@ fn package_index_damaged_while_in_use_is_read_again() {
     let node = Node::start(&[origin.address()], "");
     update(&node, &origin);
     node.wait_for(|| packages_known(&node) == 2);
-    // Touching a page behind the end of a mapped file gives the same signal as a disk that does not give the page back.
+    // Accessing a page beyond the end of a mapped file raises the same signal as a disk read error.
     let files = std::fs::read_dir(node.dir().join("cache/catalogue")).unwrap().map(|file| file.unwrap().path());
     let list = files.into_iter().find(|path| path.extension().is_some_and(|it| it == "list")).unwrap();
     File::options().write(true).open(&list).unwrap().set_len(0).unwrap();
@@ -83,7 +83,8 @@ fn package_index_damaged_while_in_use_is_read_again() {
     assert_eq!((packages_known(&node), node.log().matches("is damaged").count()), (2.into(), 1));
 }
 
-/// On a disk that is an image: sectors behind its end cannot be read, whatever the file system says.
+/// Uses a disk image, because sectors beyond the end of the image are unreadable although the file system refers to
+/// them.
 #[test]
 fn unreadable_sectors_do_not_stop_the_node() {
     if !rustix::process::getuid().is_root() || !Path::new("/dev/loop-control").exists() {
@@ -103,7 +104,7 @@ fn unreadable_sectors_do_not_stop_the_node() {
     assert!(get(&node, "a").body == body);
     node.wait_for_objects(3);
     node.stop();
-    // Written once more, both lie behind all else; what the kernel has of them in memory is forgotten.
+    // Rewriting both files moves them past all other data. The script also drops their pages from the kernel's cache.
     let spoil = r#"
         cd "$1"
         for file in cache/catalogue/*.list cache/index.redb; do

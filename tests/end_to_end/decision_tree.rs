@@ -1,4 +1,4 @@
-//! Every row of the decision tree, against the running node.
+//! Tests every row of the caching decision tree against a running node.
 
 use imirror_tests::content;
 use imirror_tests::http::request;
@@ -71,12 +71,12 @@ fn slow_upstream_serves_the_older_cached_copy() {
         let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
         origin.put(path, newer.clone().with(Trouble::Mute));
         assert_eq!(node.get(&url).body, old, "{path}");
-        // Nothing else of this host is blamed for it.
+        // One slow response must not affect other files on the same host.
         origin.put(DEB, Page::new(new.clone()));
         assert_eq!(node.get(&origin.url(DEB)).body, new);
         let asked = origin.seen(path).len();
         origin.release();
-        // The next client gets the answer to that very question.
+        // The next client gets the result of the upstream request that was already in progress.
         node.wait_for(|| node.get(&url).body == new);
         assert!(origin.seen(path)[..asked].iter().any(|seen| seen.sent == new.len()), "{path}");
         origin.hold();
@@ -125,10 +125,10 @@ fn same_or_newer_cached_version_is_not_downloaded_again() {
         assert_eq!(node.get(&origin.url(DEB)).body, body);
     }
     assert_eq!((origin.sent(DEB), origin.seen(DEB).len()), (body.len(), 3));
-    // A lagging mirror has an older version: ours is kept.
+    // If a lagging mirror has an older version, the node keeps the cached one.
     origin.put(DEB, Page::new(content(2, 200_000)).modified("Sun, 01 Jan 2023 03:04:05 GMT"));
     assert_eq!(node.get(&origin.url(DEB)).body, body);
-    // A file whose name proves its content is served without asking.
+    // A file whose name contains its digest is served without revalidation.
     let list = content(3, 50_000);
     let path = format!("/dists/stable/main/binary-amd64/by-hash/SHA256/{}", imirror_tests::sha256(&list));
     origin.put(&path, Page::new(list.clone()));
@@ -142,7 +142,7 @@ fn same_or_newer_cached_version_is_not_downloaded_again() {
 fn upstream_age_header_is_carried_forward() {
     let (origin, node) = pair();
     origin.put(DEB, Page::new(content(1, 1000)).saying("Age: 500").saying("Cache-Control: max-age=3000"));
-    // The last ones go the short way.
+    // The later requests are served by the fast path.
     for _ in 0..4 {
         let age = node.get(&origin.url(DEB)).field("age").and_then(|age| age.parse::<u64>().ok());
         assert!(age.is_some_and(|age| age >= 500), "{age:?}");
@@ -184,7 +184,7 @@ fn concurrent_clients_share_one_upstream_request() {
     let url = origin.url(DEB);
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..32).map(|_| scope.spawn(|| node.get(&url))).collect();
-        // All have joined when the node counts 32 readers.
+        // All clients have joined the download once the node reports 32 readers.
         loop {
             let status = node.command(&["status", "--json"]).output().unwrap();
             let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -243,7 +243,7 @@ fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 200);
 }
 
-/// A captive portal answers in upstream's place.
+/// Simulates a captive portal that responds instead of upstream.
 #[test]
 fn captive_portal_page_does_not_replace_a_cached_file() {
     let (origin, node) = pair();
@@ -262,7 +262,7 @@ fn captive_portal_page_does_not_replace_a_cached_file() {
             assert_eq!((answer.status, &answer.body), (200, &body), "{path}");
             assert!(answer.field("cache-status").unwrap().starts_with("lab1; hit"), "{answer:?}");
         }
-        // With nothing cached a client gets what there is, and it is not kept.
+        // If nothing is cached, the portal page passes through and is not stored.
         let other = path.replace("stable", "testing").replace("a_1.0", "b_1.0");
         origin.put(&other, portal.clone());
         for _ in 0..2 {
@@ -279,16 +279,16 @@ fn a_304_revalidates_only_the_version_that_it_names() {
     let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
     origin.put(RELEASE, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE)).body, old);
-    // It names no version that is known here, not even when asked without conditions.
+    // The 304 names an unknown version, and upstream repeats it even for an unconditional request.
     origin.put(RELEASE, newer.clone().with(Trouble::AlwaysNotModified));
     let stale = node.get(&origin.url(RELEASE));
     assert_eq!((stale.status, &stale.body), (200, &old));
     assert_eq!(origin.seen(RELEASE).len(), 3);
     assert!(!origin.seen(RELEASE)[2].fields.contains_key("if-none-match"));
-    // Asked without conditions it has another version.
+    // This time the unconditional request returns the new version.
     origin.put(RELEASE, newer.with(Trouble::NotModified));
     assert_eq!(node.get(&origin.url(RELEASE)).body, new);
-    // To a request without conditions it is no answer.
+    // A 304 is not a valid response to an unconditional request.
     origin.put(DEB, Page::new(old).with(Trouble::AlwaysNotModified));
     let refused = node.get(&origin.url(DEB));
     assert_eq!(refused.status, 502, "{}", String::from_utf8_lossy(&refused.body));
@@ -307,7 +307,7 @@ fn response_changed_by_an_intermediary_is_passed_through_whole() {
 #[test]
 fn changed_metadata_with_the_same_date_is_detected() {
     let (origin, node) = pair();
-    // Reproducible builds have the same date each time, and often the same length.
+    // Reproducible builds always have the same date, and often the same length.
     for path in [RELEASE, "/dists/stable/main/binary-amd64/Packages", "/core/os/x86_64/core.db"] {
         for seed in 1..4 {
             let body = content(seed, 50_000);
@@ -329,7 +329,7 @@ fn busy_upstream_retry_after_reaches_the_client() {
     }
 }
 
-/// As servers behind one name do that make their tags of inode numbers.
+/// Servers behind one host name send different ETags if they derive them from inode numbers.
 #[test]
 fn servers_with_different_etags_each_send_a_file_once() {
     let (origin, node) = pair();
@@ -342,11 +342,11 @@ fn servers_with_different_etags_each_send_a_file_once() {
             assert!(answer.body == body && answer.fields.iter().filter(|(name, _)| name == "etag").count() == 1);
         }
         assert_eq!(origin.sent(path), 3 * body.len(), "{path}");
-        // A new version is noticed, whichever server has it, also with the same date and length.
+        // A new version is detected on any server, even if its date and length are unchanged.
         put(path, "d", Page::new(content(2, 100_000)));
         assert!(node.get(&origin.url(path)).body == content(2, 100_000));
     }
-    // A client that trusts dates gets by with them where tags change with each answer.
+    // If the ETag changes with every response, the date is sufficient for a client that relies on dates.
     let (path, large) = ("/extra/os/x86_64/extra.db", Page::new(content(3, 1_000_000)).times(40));
     let ask = |tag: &str| {
         put(path, tag, large.clone());

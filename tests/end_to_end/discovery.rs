@@ -1,4 +1,4 @@
-//! How nodes hear of each other, without nodes: the part that looks, on hosts of a LAN.
+//! Tests the discovery component on the hosts of a simulated LAN, mostly without running whole nodes.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::sync::mpsc::Receiver;
 
 use crate::lan_site;
 
-/// One that looks, with threads of its own on its host.
+/// A discovery instance with its own runtime on one host.
 struct Search {
     runtime: Runtime,
     discovery: Option<Discovery>,
@@ -44,7 +44,7 @@ impl Search {
         })
     }
 
-    /// Waits until this has been heard; what else is heard meanwhile is kept.
+    /// Waits for a candidate that matches `wanted`. Other candidates are kept for later calls.
     fn hears(&mut self, what: &str, wanted: impl Fn(&Candidate) -> bool) {
         let seen = &mut self.seen;
         while !seen.iter().any(&wanted) {
@@ -85,12 +85,12 @@ fn nodes_discover_their_own_site_only() {
         first.hears_of(2, address);
     }
     second.hears_of(1, "10.77.0.1:3142");
-    // One that comes later hears of those that are there.
+    // An instance that starts later discovers the existing ones.
     let mut third = Search::start(lan.host(2), 3, 7);
     third.hears_of(1, "10.77.0.1:3142");
     third.hears_of(2, "10.77.0.2:3142");
     first.hears_of(3, "10.77.0.3:3142");
-    // So does another of the other site.
+    // A new member of the other site discovers that site too.
     let mut another = Search::start(lan.host(0), 5, 9);
     other.hears_of(5, "10.77.0.1:3142");
     another.hears_of(4, "10.77.0.4:3142");
@@ -119,14 +119,15 @@ fn new_address_is_discovered() {
     second.runtime.block_on(own.wait_for(|own| told(own) == ["10.77.0.99:3142", "[fd77::2]:3142"])).unwrap();
 }
 
-/// Announces node 2 at the uplink with its IPv6 address alone, as if the packet with the other one had got lost, and tells that to whoever asks.
+/// Announces node 2 from the uplink with only its IPv6 address, as if the IPv4 packet had been lost. The IPv4 address
+/// is sent in response to queries.
 fn announce_half(lan: &Lan) {
     lan.shell("ip route add 224.0.0.0/4 dev br0", &[]);
     let socket = lan.uplink().within(|| {
         let socket = UdpSocket::bind("0.0.0.0:5353").unwrap();
         socket.join_multicast_v4(&Ipv4Addr::new(224, 0, 0, 251), &Ipv4Addr::new(10, 77, 0, 254)).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-        // It would answer itself.
+        // With multicast loopback enabled, the socket would respond to its own packets.
         socket.set_multicast_loop_v4(false).unwrap();
         socket
     });
@@ -217,7 +218,7 @@ fn lone_node_reports_a_neighbouring_site() {
     assert!(said(&newcomer, "nodes").contains(&both), "{}", said(&newcomer, "nodes"));
     assert!(said(&newcomer, "status").contains(found), "{}", said(&newcomer, "status"));
     assert!(examined(&newcomer).contains(&both), "{}", examined(&newcomer));
-    // A site that has a neighbour lacks nothing, and a member that restarts is no stranger.
+    // A node that has a peer does not report other sites, and a restarted member is not taken for another site.
     site[0].wait_for(|| neighbours(&site[0]) == 1);
     assert!(!said(&site[0], "status").contains("another site"));
     site[1].stop();
@@ -243,19 +244,19 @@ fn apt_finds_a_node_that_announces_itself() {
         assert!(ran.status.success(), "{ran:?}");
         String::from_utf8(ran.stdout).unwrap()
     };
-    // Under whichever of its addresses is heard first.
+    // The script can print either address, depending on which is discovered first.
     let node_found = || ["http://10.77.0.1:3142/\n", "http://[fd77::1]:3142/\n"].contains(&detected().as_str());
     assert_eq!(detected(), "DIRECT\n");
     let announced = Search::start(lan.host(0), 1, 7);
     let mut other = Search::start(lan.host(1), 2, 7);
     other.hears_of(1, "10.77.0.1:3142");
     assert!(node_found());
-    // One that does not answer is not taken, whoever announces it.
+    // An announced node is not used unless it responds.
     node.kill();
     assert_eq!(detected(), "DIRECT\n");
     node.run();
     assert!(node_found());
-    // One that leaves takes back what it has announced.
+    // Leaving withdraws the announcement.
     announced.leave();
     assert_eq!(detected(), "DIRECT\n");
     node.stop();
@@ -279,7 +280,7 @@ fn discovery_works_without_ipv4_or_a_router() {
 #[test]
 fn discovery_ignores_container_and_tunnel_interfaces() {
     let lan = Lan::new(2);
-    // Two more links, of which one is named as those of containers are.
+    // Add two more links, one of which is named like a container interface.
     for i in [0, 1] {
         let line = format!(
             "ip link add lan7 type veth peer name veth9; ip link set lan7 up; ip link set veth9 up
@@ -305,7 +306,7 @@ fn link_that_comes_up_later_is_used() {
     shell(lan.host(1), "ip link set eth0 down");
     let mut second = Search::start(lan.host(1), 2, 7);
     shell(lan.host(1), "ip link set eth0 up");
-    // Whichever of its addresses survives the accident.
+    // Accept any address, because not all of them survive the link change.
     first.hears("the second", |candidate| candidate.peer == Some(id(2)));
     second.hears("the first", |candidate| candidate.peer == Some(id(1)));
 }

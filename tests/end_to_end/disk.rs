@@ -1,4 +1,5 @@
-//! A disk that is full, read-only or not permitted: downloads go on, and the operator is told what to do.
+//! Tests a cache disk that is full, read-only or inaccessible. Downloads continue, and the log tells the operator what
+//! to do.
 
 use std::process::Command;
 
@@ -10,7 +11,8 @@ use imirror_tests::origin::{Origin, Page, Trouble};
 
 use super::site::{alive, member};
 
-/// A node whose cache folder is a small file system of its own. Little is kept in memory: hits come from the disk.
+/// Starts a node whose cache directory is a small separate file system. The memory cache is small, so hits come from
+/// the disk.
 fn small_disk(options: &str) -> (Origin, Node) {
     let origin = Origin::start();
     let node = Node::new(free_port(), &[origin.address()], "").with_variable("IMIRROR_MEMORY_SIZE", "1KiB");
@@ -26,7 +28,7 @@ fn health(node: &Node) -> (u16, String) {
     (answer.status, String::from_utf8(answer.body).unwrap())
 }
 
-/// Gets a package through the node; puts it there first.
+/// Publishes a package on the origin and downloads it through the node.
 fn fetch(origin: &Origin, node: &Node, name: &str, body: &[u8]) {
     origin.put(name, Page::new(body.to_vec()));
     get(origin, node, name, body);
@@ -47,21 +49,22 @@ fn file_that_does_not_fit_passes_through_whole() {
     let (small, big) = (content(1, 1_000_000), content(2, 40_000_000));
     fetch(&origin, &node, "/small_1.deb", &small);
     fetch(&origin, &node, "/big_1.deb", &big);
-    // Its length is not announced: that it does not fit shows when much of it has come.
+    // Without a `Content-Length`, the node finds out only during the download that the file does not fit.
     let long = Page::new(big.clone()).with(Trouble::Chunked);
     origin.put("/long_1.deb", long.clone());
     get(&origin, &node, "/long_1.deb", &big);
     let first = origin.sent("/long_1.deb");
     assert!(first > big.len() && first < 2 * big.len(), "the rest was asked for, and only that: {first}");
-    // The next time it is known.
+    // On the second request, the node already knows that the file does not fit.
     get(&origin, &node, "/long_1.deb", &big);
     assert_eq!(origin.sent("/long_1.deb"), first + big.len());
-    // Without a validator nobody can say whether the rest belongs to what was sent: cut, and the next time whole.
+    // Without a validator, the download cannot be resumed safely. The first response is truncated and the next one is
+    // complete.
     origin.put("/nameless_1.deb", long.without_validators());
     let answer = node.get(&origin.url("/nameless_1.deb"));
     assert!(!answer.complete && big.starts_with(&answer.body), "{}", answer.body.len());
     get(&origin, &node, "/nameless_1.deb", &big);
-    // Nothing had to go for what would not have fitted anyway, and nothing is wrong with the disk.
+    // The oversized files caused no eviction and were not treated as a disk failure.
     fetch(&origin, &node, "/small_1.deb", &small);
     assert_eq!(origin.sent("/small_1.deb"), small.len());
     assert_eq!(health(&node), (200, "ok\n".into()));
@@ -92,7 +95,7 @@ fn cache_respects_its_size_limit_and_the_reserve() {
     }
 }
 
-/// The unit hides `/proc/meminfo` from the service.
+/// The systemd unit hides `/proc/meminfo` from the service.
 #[test]
 fn in_memory_cache_leaves_half_free_without_proc_meminfo() {
     let node = Node::new(free_port(), &[], "").with_variable("IMIRROR_CACHE_SIZE", "900TiB");
@@ -120,7 +123,7 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
     assert_eq!(said(&node, "new files are served without being cached"), 1, "{}", node.log());
     let (status, reason) = health(&node);
     assert!(status == 503 && reason.contains("not enough disk space in the cache directory"), "{reason}");
-    // Stored objects are served, also by a node that is started then.
+    // Cached objects are still served, even after a restart with the disk full.
     for kill in [false, true] {
         if kill {
             node.kill();
@@ -133,7 +136,7 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
     }
     fetch(&origin, &node, &name(3), &bodies[3]);
     assert_eq!(said(&node, "new files are served without being cached"), 2, "once each run: {}", node.log());
-    // And when the index could not be written in the meantime.
+    // Repeat the check after a purge has tried to write to the index.
     let purged = node.command(&["purge", &origin.url(&name(0))]).output().unwrap();
     assert!(purged.status.success(), "{purged:?}");
     for _ in 0..3 {
@@ -184,7 +187,7 @@ fn full_disk_makes_the_cache_evict_objects() {
     assert_eq!((health(&node).0, said(&node, "new files are served without being cached")), (200, 0), "{}", node.log());
     get(&origin, &node, &name(15), &bodies[15]);
     assert_eq!(origin.sent(&name(15)), 1_000_000, "it has been stored");
-    // An evicted object is a miss, also after a kill.
+    // An evicted object is still a miss after the node has been killed.
     node.kill();
     node.run();
     (0..16).for_each(|i| get(&origin, &node, &name(i), &bodies[i]));
@@ -199,7 +202,7 @@ fn read_only_disk_is_bypassed() {
     fetch(&origin, &node, "/c_1.deb", &bodies[2]);
     node.wait_for_objects(2);
     node.namespace().shell("mount --bind \"$1\" \"$1\"; mount -o remount,bind,ro \"$1\"", &cache);
-    // That the index cannot be written keeps nobody from reading it.
+    // The index remains readable although it cannot be written.
     let purged = node.command(&["purge", &origin.url("/c_1.deb")]).output().unwrap();
     assert!(purged.status.success(), "{purged:?}");
     for _ in 0..2 {
@@ -220,7 +223,7 @@ fn read_only_disk_is_bypassed() {
 fn an_index_that_could_not_be_written_recovers() {
     let origin = Origin::start();
     let node = Node::new(free_port(), &[origin.address()], "").with_variable("IMIRROR_MEMORY_SIZE", "1KiB");
-    // Writes beyond the limit fail, instead of ending the process.
+    // Ignoring `SIGXFSZ` makes writes beyond the limit fail instead of killing the process.
     let mut node = node.under(&["env", "--ignore-signal=XFSZ"]);
     node.run();
     let limit = |bytes: &str| {
@@ -265,7 +268,7 @@ fn emptied_cache_directory_is_used_again() {
     }
     assert_eq!((origin.sent("/a_1.deb"), origin.sent("/c_1.deb")), (600_000, 300_000), "{}", node.log());
     node.wait_for(|| health(&node).0 == 200);
-    // A removed file does not count, and the next start finds the present ones.
+    // Removed files are no longer counted, and the remaining files are found after a restart.
     node.wait_for_objects(2);
     node.stop();
     node.run();
@@ -289,7 +292,7 @@ fn node_waits_for_an_unmounted_disk() {
     assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 0, "nothing is written to the disk beneath");
     let (status, reason) = health(&node);
     assert!(status == 503 && reason.contains("is no longer mounted"), "{reason}");
-    // Another one will do.
+    // The node also accepts a different disk at the same mount point.
     node.namespace().mount_memory(&cache, "size=32m");
     (0..2).for_each(|_| fetch(&origin, &node, "/b_1.deb", &bodies[1]));
     assert_eq!(origin.sent("/b_1.deb"), 900_000, "{}", node.log());
@@ -298,7 +301,7 @@ fn node_waits_for_an_unmounted_disk() {
 
 #[test]
 fn inode_exhaustion_evicts_objects() {
-    // Some 130 are left for what is stored, and each takes two.
+    // About 130 inodes remain for the cache, and each object needs two.
     let (origin, node) = small_disk("size=64m,nr_inodes=400");
     let name = |i: u64| format!("/p{i}_1.deb");
     for i in 0..150 {
@@ -310,7 +313,7 @@ fn inode_exhaustion_evicts_objects() {
     assert_eq!((origin.sent(&name(last)), health(&node).0), (sent, 200), "the last is stored: {}", node.log());
 }
 
-/// As a pool of disks by FUSE, or a folder on a NAS.
+/// FUSE disk pools and directories on a NAS may not support `mmap`.
 #[test]
 fn cache_is_readable_on_a_file_system_without_mmap() {
     let origin = Origin::start();
@@ -318,7 +321,7 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
     let (disk, cache) = (node.dir().join("disk"), node.dir().join("cache"));
     [&disk, &cache].into_iter().for_each(|folder| std::fs::create_dir(folder).unwrap());
     let namespace = Namespace::new();
-    // It ends with this test, whatever becomes of that.
+    // The parent-death signal stops bindfs even if the test is killed.
     let mut fuse = namespace.command("setpriv");
     fuse.args(["--pdeathsig", "KILL", "bindfs", "-f", "-o", "direct_io"]).arg(&disk).arg(&cache);
     let mut fuse = fuse.spawn().unwrap();
@@ -350,7 +353,7 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
 #[test]
 fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
     let (origin, node) = small_disk("size=32m");
-    // More than are evicted before a download begins, and all of them have to go.
+    // All of these files must be evicted, which is more than the node evicts before a download starts.
     for i in 0..600 {
         fetch(&origin, &node, &format!("/p{i}_1.deb"), &content(i, 40_000));
     }
@@ -361,7 +364,7 @@ fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
     assert_eq!((origin.sent("/large_1.deb"), health(&node).0), (large.len(), 200), "{}", node.log());
 }
 
-/// Starts a site of two nodes, of which the second has a full disk.
+/// Starts a site of two nodes. The second node has a full disk.
 pub(crate) fn holder_and_full_node(origins: &[&str], configure: impl Fn(Node) -> Node) -> [Node; 2] {
     let addresses = [free_port(), free_port()];
     let [mut holder, full] = [0, 1].map(|place| configure(member(place, &addresses, origins, "")));
@@ -385,7 +388,7 @@ fn node_with_a_full_disk_passes_through_a_file_from_a_peer() {
     let ranges = full.get_with(&origin.url("/a_1.deb"), &["Range: bytes=3000000-3999999"]);
     assert!(ranges.status == 206 && ranges.body == body[3_000_000..4_000_000], "{}", ranges.status);
     assert_eq!(origin.sent("/a_1.deb"), body.len(), "{}", full.log());
-    // Upstream only confirms metadata.
+    // Metadata also comes from the peer; upstream only revalidates it.
     let (path, list) = ("/dists/stable/InRelease", content(2, 200_000));
     fetch(&origin, &holder, path, &list);
     (0..2).for_each(|_| get(&origin, &full, path, &list));

@@ -1,4 +1,4 @@
-//! Downloads in progress, with sources that stall, cut, lie and change.
+//! Tests downloads in progress from sources that stall, disconnect, send wrong bytes or change the file.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ fn slow_or_disconnected_client_does_not_affect_others() {
     let body = content(1, 20_000_000);
     origin.put(RPM, Page::new(body.clone()));
     let url = origin.url(RPM);
-    // One reads nothing behind the head, one leaves in the middle.
+    // One client stops reading after the headers, and another disconnects halfway.
     let mut slow = open(&node, &url, "");
     assert_eq!(slow.head().unwrap().0, 200);
     let mut leaving = open(&node, &url, "");
@@ -49,7 +49,7 @@ fn late_client_gets_the_downloaded_part_at_once() {
     let mut first = open(&node, &url, "");
     first.head().unwrap();
     assert_eq!(first.read(2_000_000), body[..2_000_000]);
-    // Upstream is silent now, and stays so until the second client has its share.
+    // Upstream stalls until the second client has received the bytes downloaded so far.
     let mut second = open(&node, &url, "");
     second.head().unwrap();
     assert_eq!(second.read(2_000_000), body[..2_000_000]);
@@ -106,19 +106,19 @@ fn closed_connection_is_not_taken_for_the_end_of_the_file() {
     for path in [RPM, "/dists/stable/InRelease", "/extra/os/x86_64/extra.db"] {
         let url = origin.url(path);
         origin.put(path, half.clone().with(Trouble::NoLength));
-        // As it would be without a node: whole, as far as the client can see.
+        // The truncated response looks complete to the client, as it would without a node.
         assert_eq!(node.get(&url).body.len(), 200_000);
         assert!(node.objects().is_empty(), "{path} may be half of it");
         origin.put(path, whole.clone());
         assert!((0..2).all(|_| node.get(&url).body == *whole.body), "{path}");
         node.command(&["purge", &url]).status().unwrap();
-        // A last chunk does say that it was all.
+        // A final chunk proves that the body is complete.
         origin.put(path, whole.clone().with(Trouble::Chunked));
         assert!((0..2).all(|_| node.get(&url).body == *whole.body), "{path}");
         assert_eq!(node.objects().len(), 1);
         node.command(&["purge", &url]).status().unwrap();
     }
-    // So does a digest, also that it was not.
+    // A known digest shows whether the body is complete or truncated.
     let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256(&whole.body));
     for (page, complete, objects) in [(&half, false, 0), (&whole, true, 1)] {
         origin.put(&path, page.clone().with(Trouble::NoLength));
@@ -128,7 +128,7 @@ fn closed_connection_is_not_taken_for_the_end_of_the_file() {
 
 #[test]
 fn client_never_gets_a_range_that_it_did_not_request() {
-    // With `rfc9111` also what is not ours is resumed.
+    // With `other = "rfc9111"`, downloads of other content are resumed too.
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "[freshness]\nother = \"rfc9111\"\n");
     let long = Page::new(content(1, 3_000_000)).saying("Cache-Control: max-age=600");
@@ -136,7 +136,7 @@ fn client_never_gets_a_range_that_it_did_not_request() {
     let odd = |trouble| short.clone().with(trouble);
     for path in [RPM, "/anything.bin"] {
         let url = origin.url(path);
-        // A part of a longer one is left, and then there is no more than that.
+        // Leave a partial download of a long file, and then replace the file upstream with a shorter one.
         for page in [short.clone(), odd(Trouble::AlwaysNotModified)] {
             origin.put(path, long.clone().with(Trouble::StallAt(1_000_000)));
             let mut client = open(&node, &url, "");
@@ -159,7 +159,7 @@ fn client_never_gets_a_range_that_it_did_not_request() {
             node.command(&["purge", &url]).status().unwrap();
         }
     }
-    // A server that promises more than it sends is no better by a node, but does not stay so.
+    // A body shorter than its `Content-Length` fails through the node too, but the failure is not cached.
     let url = origin.url("/promised_1.deb");
     origin.put("/promised_1.deb", odd(Trouble::TooShort));
     assert!(!node.get(&url).complete);
@@ -197,7 +197,7 @@ fn another_mirror_of_the_repository_takes_over() {
     let answer = imirror_tests::http::request(&node.address(), "GET", "/lab/a.rpm", &node.address(), &[]);
     assert!(answer.complete && answer.body == body, "{} bytes", answer.body.len());
     assert!(second.sent("a.rpm") < 3_000_000);
-    // The same package by the other mirror's URL is the same object.
+    // The URL on the other mirror refers to the same cached object.
     assert!(node.get(&second.url("/two/a.rpm")).body == body);
     second.put("/two/b.rpm", Page::new(body.clone()));
     let lacking = imirror_tests::http::request(&node.address(), "GET", "/lab/b.rpm", &node.address(), &[]);
@@ -229,7 +229,7 @@ fn a_range_far_ahead_does_not_wait() {
     let mut whole = open(&node, &url, "");
     whole.head().unwrap();
     assert_eq!(whole.read(1_000_000), body[..1_000_000]);
-    // From now on further requests are answered, the first one stays silent.
+    // New upstream requests succeed from here on, while the first one remains stalled.
     origin.put(RPM, Page::new(body.clone()));
     let part = node.get_with(&url, &["Range: bytes=6000000-6999999"]);
     assert_eq!(part.status, 206);

@@ -1,4 +1,4 @@
-//! ICP: what a node answers to datagrams, and a real Squid that asks by it.
+//! Tests the node's ICP responses, using raw datagrams and a real Squid.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use imirror_tests::squid::Squid;
 use crate::site::site_on;
 use crate::squid::{addresses, fetched, package, put, right, snippet};
 
-/// A port for ICP that is free at so many of these addresses.
+/// Returns a UDP port that is free on the given addresses.
 fn icp_port(addresses: &[SocketAddr]) -> u16 {
     let first = UdpSocket::bind((addresses[0].ip(), 0)).unwrap();
     let port = first.local_addr().unwrap().port();
@@ -27,7 +27,7 @@ fn site_with_icp(count: u8, origin: &Origin) -> (Vec<Node>, Vec<SocketAddr>) {
     (site_on(&addresses, &[origin.address()], more), icp_addresses)
 }
 
-/// The opcode of the answer; `None` when there is none within a while, which is a long one.
+/// Returns the opcode of the ICP response, or `None` if none arrives within `patience`.
 fn icp_answer(icp_address: SocketAddr, datagram: &[u8], patience: Duration) -> Option<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(patience)).unwrap();
@@ -65,7 +65,7 @@ fn icp_response_covers_the_whole_site() {
         assert_eq!(icp_says(icp_addresses[1], no_url), ERR, "{no_url}");
     }
     assert_eq!(origin.seen(&package(1)).len(), 1, "nobody was asked");
-    // It is as it was said to be: from the peer, without upstream.
+    // As the ICP hit promised, the file comes from the peer without an upstream request.
     let only = ["Cache-Control: only-if-cached"];
     let answer = site[1].get_with(&url, &only);
     right(&answer, &body);
@@ -104,7 +104,7 @@ fn invalid_icp_query_is_counted_and_ignored() {
     let wrong = [vec![], question[..10].to_vec(), changed(0, 2), changed(1, 3), changed(3, 0), vec![1; 20_000]];
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     wrong.iter().for_each(|datagram| assert_eq!(socket.send_to(datagram, icp_addresses[0]).unwrap(), datagram.len()));
-    // The next answer is this one.
+    // The next response belongs to this valid query.
     assert_eq!(icp_answer(icp_addresses[0], &question, Duration::from_secs(30)), Some(MISS));
     let metrics = String::from_utf8(site[0].ask("GET", "/-/metrics", &site[0].address(), &[]).body).unwrap();
     for (reason, count) in [("malformed", 3), ("opcode", 1), ("version", 1), ("too-long", 1)] {
@@ -144,7 +144,8 @@ fn squid_queries_the_nodes_over_icp() {
     icp_addresses.iter().for_each(|icp_address| site[0].wait_for(|| icp_says(*icp_address, &url) == HIT));
     let ports = [icp_addresses[0].port(), icp_port(&["127.0.0.1:1".parse().unwrap()])].map(|port| port.to_string());
     let ports = ["--icp-port", &ports[0], "--squid-icp-port", &ports[1]];
-    // Otherwise it waits for answers a few milliseconds longer than they usually take, however busy this machine is.
+    // By default, Squid waits only a few milliseconds longer than the usual response time, which is too short on a busy
+    // machine.
     let patient = "\nminimum_icp_query_timeout 2000\n";
     let lines = |kind: &str| snippet(&site[0], &[&["--kind", kind], &ports[..]].concat()) + patient;
 

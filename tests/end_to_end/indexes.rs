@@ -1,4 +1,5 @@
-//! Python packages by a real pip that names the node as its index, from an index that has its files by their digests and others.
+//! Tests a real pip that uses the node as its package index. The upstream index either has digests in its file paths or
+//! does not.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::disk::holder_and_full_node;
 
-/// Writes a wheel of one module; prints where the public index would have it, below `packages`.
+/// A script that builds a wheel with one module and prints its path under `packages` on the public index.
 const WHEEL: &str = "
 import hashlib, sys, zipfile
 name, data, target = sys.argv[1], open(sys.argv[2], 'rb').read(), sys.argv[3]
@@ -26,7 +27,7 @@ digest = hashlib.blake2b(open(target, 'rb').read(), digest_size=32).hexdigest()
 print(f'{digest[:2]}/{digest[2:4]}/{digest[4:]}', end='')
 ";
 
-/// A wheel with its place.
+/// Returns a wheel and its path on the index.
 fn wheel(name: &str) -> (Vec<u8>, String) {
     let folder = TempDir::new().unwrap();
     let (data, target) = (folder.path().join("data"), folder.path().join("wheel"));
@@ -36,7 +37,7 @@ fn wheel(name: &str) -> (Vec<u8>, String) {
     (std::fs::read(target).unwrap(), String::from_utf8(made.stdout).unwrap())
 }
 
-/// Has pip installed the module from an index at the node? If not, what it said.
+/// Installs the module with pip from an index served by the node. On failure, returns pip's output.
 fn install(node: &Node, index: &str, name: &str) -> Result<(), String> {
     let folder = TempDir::new().unwrap();
     let index = format!("http://{}/HTTPS///{index}", node.address());
@@ -76,16 +77,16 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
     }
     assert_eq!(origin.sent(&file), bytes.len(), "two clients, one download");
     assert_eq!(origin.seen("/simple/lab/").len(), 2, "the index is asked each time");
-    // The index is down: its page is here, and so is the file.
+    // While the index is down, both the page and the file come from the cache.
     origin.set_down(true);
     assert_eq!(install(&node, &index, "lab"), Ok(()));
     origin.set_down(false);
 
-    // A browser gets the page as it is.
+    // A browser gets the page unchanged.
     let page = format!("/HTTPS///{index}lab/");
     let shown = node.ask("GET", &page, &node.address(), &["Accept: text/html,application/xhtml+xml"]);
     assert!(String::from_utf8(shown.body).unwrap().contains(&link));
-    // An answer to a password is kept for nobody.
+    // The response to a request with a password is never cached.
     let seen = origin.seen("/simple/lab/").len();
     let accept = "Accept: application/vnd.pypi.simple.v1+json";
     let fields = [accept, "Authorization: Basic bGFiOng="];
@@ -118,7 +119,7 @@ fn other_index_provides_digests_on_its_page() {
     assert_eq!(origin.seen(&file).iter().filter(|seen| seen.sent == bytes.len()).count(), 2, "one wrong, one right");
 }
 
-/// Nothing of a file that is not what its place says gets into the store.
+/// A file that does not match the digest in its path is never stored.
 #[test]
 fn a_damaged_file_of_the_public_index_is_not_kept() {
     let (origin, node, _folder) = world();

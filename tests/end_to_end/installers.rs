@@ -1,4 +1,5 @@
-//! Tests of installing machines over the network: kernels, images, netboot trees. Firmware asks for them without reading any list.
+//! Tests network installation files: kernels, images and netboot trees. Firmware requests them without reading a
+//! checksum list.
 
 use std::thread;
 
@@ -15,7 +16,7 @@ const RAMDISK: &str = "/f/41/x86_64/os/images/pxeboot/initrd.img";
 const IMAGE: &str = "/f/41/x86_64/os/images/install.img";
 const TREEINFO: &str = "/f/41/x86_64/os/.treeinfo";
 
-/// Puts a tree on an origin whose files are made of `seed`, and its list.
+/// Publishes an installation tree and its checksum list. The file contents are derived from `seed`.
 fn publish(origin: &Origin, seed: u64) {
     let files = [(KERNEL, 40_000), (RAMDISK, 900_000), (IMAGE, 3_000_000)];
     let mut list = String::from("[checksums]\n");
@@ -67,7 +68,7 @@ fn tree_is_shared_across_mirrors_and_wrong_bytes_are_detected() {
     assert!(is(&get(&node, &two, IMAGE), &content(1, 3_000_000)));
     assert_eq!(two.sent(IMAGE), 0, "it is here by its digest");
 
-    // The kernel of a mirror is damaged, and nobody but the node reads the list.
+    // One mirror has a damaged kernel, and only the node reads the checksum list.
     one.put(KERNEL, Page::new(content(9, 40_000)));
     let mirrors = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", one.url("/f"), two.url("/f"));
     let node = Node::start(&[one.address(), two.address()], &mirrors);
@@ -84,7 +85,7 @@ fn republished_tree_is_served_at_once() {
         assert!(is(&get(&node, &origin, KERNEL), &content(seed, 40_000)), "{seed}");
         assert!(is(&get(&node, &origin, RAMDISK), &content(seed, 900_000)), "{seed}");
     }
-    // Likewise where there is no list.
+    // Updates are also detected in a tree without a checksum list.
     origin.remove(TREEINFO);
     for seed in 4..=6 {
         origin.put(KERNEL, Page::new(content(seed, 40_000)));
@@ -114,7 +115,7 @@ fn unreadable_or_wrong_checksum_list_blocks_no_download() {
         }
         assert_eq!(origin.sent(iso), body.len());
     }
-    // A list that names another content: who installs has not read it, and gets what upstream has at the second try at the latest.
+    // The checksum list is wrong. The installer has not read it, so it must get upstream's file by the second attempt.
     let origin = Origin::start();
     origin.put(iso, Page::new(body.clone()));
     origin.put("/24.04/SHA256SUMS", Page::new(format!("{wrong}  {}\n", &iso[7..]).into_bytes()));
@@ -130,7 +131,7 @@ fn ranges_are_served_before_the_download_completes() {
     let origin = Origin::start();
     publish(&origin, 1);
     let (node, image) = (Node::start(&[origin.address()], ""), content(1, 3_000_000));
-    // Firmware asks how long it is, then for it; a loop device over HTTP for blocks of it.
+    // Firmware requests the length and then the file. A loop device over HTTP requests individual blocks.
     let head = node.ask("HEAD", &origin.url(IMAGE), origin.address(), &[]);
     assert_eq!((head.status, head.field("content-length")), (200, Some("3000000")));
     for (range, expected) in [

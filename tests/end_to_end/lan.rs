@@ -1,4 +1,4 @@
-//! Tests of the LAN in a box, on which those of the site stand.
+//! Tests the simulated LAN on which the site tests depend.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -10,7 +10,7 @@ use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
-/// Sends back what comes, on every connection.
+/// Starts a TCP echo server on `host` and returns its address.
 fn echo(host: &Host) -> SocketAddr {
     let listener = host.listen();
     let address = listener.local_addr().unwrap();
@@ -26,13 +26,13 @@ fn echoes(stream: &mut TcpStream, text: &[u8]) -> bool {
     let mut back = vec![0; text.len()];
     let mut writing = stream.try_clone().unwrap();
     std::thread::scope(|scope| {
-        // More than the buffers on the way hold.
+        // Write from another thread, because the data can exceed the socket buffers.
         let written = scope.spawn(move || writing.write_all(text).is_ok());
         stream.read_exact(&mut back).is_ok() && written.join().unwrap() && back == text
     })
 }
 
-/// Whether a connection comes about while one that nothing stops would have many times over.
+/// Returns whether a connection succeeds within a timeout that is far longer than an unblocked connection needs.
 fn reaches(from: &Host, to: SocketAddr) -> bool {
     from.within(|| TcpStream::connect_timeout(&to, Duration::from_millis(300)).is_ok())
 }
@@ -89,7 +89,7 @@ fn ipv6_only_lan_has_no_ipv4_addresses() {
 fn processes_on_the_lan_end_with_it() {
     let lan = Lan::new(1);
     let mut left = lan.run_in(0, "sleep").arg("1000").spawn().unwrap();
-    // It is on the host as soon as it is no more the program that takes it there.
+    // The process is in the host's namespace once the launcher has executed `sleep`.
     let name = format!("/proc/{}/comm", left.id());
     while std::fs::read_to_string(&name).unwrap().trim() != "sleep" {
         std::thread::yield_now();
@@ -141,7 +141,7 @@ fn node_with_privacy_addresses_reports_its_stable_address() {
         ip -n h1 -6 route replace default via fd77::fe
         until ip -n h1 addr show temporary | grep -q fd77; do :; done";
     lan.shell(privacy, &[]);
-    // As the unit shows `/proc` to the service.
+    // Restrict `/proc` as the systemd unit does.
     let confined = "mount -t proc -o subset=pid proc /proc; exec \"$@\"";
     let mut node = Node::on(lan.host(0), "lab1", "").under(&["unshare", "--mount", "sh", "-ec", confined, "sh"]);
     node.run();
@@ -151,7 +151,7 @@ fn node_with_privacy_addresses_reports_its_stable_address() {
 #[test]
 fn node_started_before_the_network_reports_its_address_later() {
     let lan = Lan::new(1);
-    // It reaches itself, as this test does.
+    // Keep the address on loopback, so that the node and the test can still reach it.
     lan.shell("ip -n h1 addr flush dev eth0; ip -n h1 addr add 10.77.0.1/32 dev lo", &[]);
     let mut node = Node::on(lan.host(0), "lab1", "");
     node.run();

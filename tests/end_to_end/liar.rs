@@ -1,4 +1,5 @@
-//! A member of the site that sends wrong bytes: the node's own parts, and a byte changed on the way.
+//! A faulty site member for tests. It is built from the node's own components and changes one byte of the content that
+//! it sends.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,14 +30,14 @@ use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 
-/// It is a member as long as it is held.
+/// A faulty peer that remains a member of the site until it is dropped.
 pub(super) struct Liar {
     _runtime: Runtime,
     _dir: TempDir,
 }
 
 impl Liar {
-    /// Holds `content` under `url`, and sends it with one byte wrong, `at` bytes into its answer.
+    /// Starts a peer that holds `content` under `url` and corrupts the byte at offset `at` of its response.
     pub(super) fn start(token: &str, listen: SocketAddr, seed: &str, url: &str, content: &[u8], at: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -119,7 +120,7 @@ impl Host for Lies {
 
 struct Lying {
     stream: PeerStream,
-    /// Bytes until the wrong one.
+    /// The number of bytes to send before the corrupted one.
     left: Option<usize>,
 }
 
@@ -137,7 +138,7 @@ impl AsyncWrite for Lying {
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, &bytes);
         if let Poll::Ready(Ok(written)) = &written {
-            // Nothing more is wrong once it has gone out.
+            // After the corrupted byte has been sent, the rest is left unchanged.
             self.left = self.left.and_then(|left| left.checked_sub(*written));
         }
         written

@@ -1,4 +1,4 @@
-//! The real program, end to end. One binary, a module for each theme.
+//! End-to-end tests of the real binary. They form one test executable with a module for each topic.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::disallowed_methods)] // Other processes are waited for on the real clock.
 

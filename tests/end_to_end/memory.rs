@@ -1,14 +1,14 @@
-//! The node's memory does not grow with what goes through it.
+//! Tests that the node's memory use does not grow with the amount of data served.
 
 use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
-/// Most anonymous memory of a node that one client uses, whatever it fetches.
+/// The limit on the anonymous memory of a node with one client, regardless of what it downloads.
 const MEMORY_MAX_MIB: u64 = 48;
 
-/// No multiple of anything that the node reckons in.
+/// This size is deliberately not a multiple of any block size that the node uses.
 const PIECE: usize = 1_000_003;
 
 #[test]
@@ -19,7 +19,7 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
     let piece = content(1, PIECE);
     origin.put("/image_1.deb", Page::new(piece.clone()).times(PIECES));
 
-    // Upstream is faster than the client: all of it comes before the first byte is read.
+    // The client reads nothing until the node has downloaded the whole file.
     let mut client = ask(&node, &origin.url("/image_1.deb"));
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while origin.sent("/image_1.deb") < PIECES * PIECE {
@@ -35,7 +35,7 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
         assert!(client.read(1).is_empty(), "the end");
     };
     read(&node, &mut client);
-    // A hit of what has just come, and one of what has to be checked first.
+    // Test a hit on a newly cached object, and then a hit that needs verification after a restart.
     read(&node, &mut ask(&node, &origin.url("/image_1.deb")));
     node.stop();
     node.run();
@@ -48,7 +48,7 @@ fn memory_does_not_grow_with_the_number_of_objects() {
     const OBJECTS: usize = 300;
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    // Larger than what is kept in memory on purpose.
+    // These objects are too large for the memory cache.
     let body = content(1, 300_000);
     let mut client = Connection::open(&node.address());
     for i in 0..OBJECTS {

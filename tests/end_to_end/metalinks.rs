@@ -1,4 +1,4 @@
-//! Repositories whose mirrors a metalink names.
+//! Tests repositories whose mirrors are listed in a metalink.
 
 use imirror_tests::content;
 use imirror_tests::http::{Answer, request};
@@ -41,16 +41,16 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     let line = format!("2 mirrors that {} names", lists.url(LIST));
     assert!(String::from_utf8_lossy(&screen.stdout).contains(&line), "{screen:?}");
 
-    // The first mirror is dead.
+    // The first mirror is down.
     let body = content(1, 300_000);
     second.put("/two/a.rpm", Page::new(body.clone()));
     let first = get(&node, "/lab/a.rpm");
     assert_eq!((first.status, first.body == body), (200, true), "{}", first.status);
-    // Whichever way it is asked for, it is one object.
+    // The URLs on all mirrors refer to the same cached object.
     assert!(node.get(&format!("{gone}/a.rpm")).body == body && node.get(&format!("{two}/a.rpm")).body == body);
     assert_eq!(second.sent("a.rpm"), body.len());
 
-    // Another list is used without a start, and what is stored stays known by it.
+    // A new metalink takes effect without a restart, and cached objects remain available.
     lists.put(LIST, metalink(std::slice::from_ref(&three)));
     node.signal("-HUP");
     node.wait_for(|| mirrors(&node) == [three.as_str()]);
@@ -65,7 +65,7 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     assert!(get(&node, "/lab/a.rpm").body == body);
     assert_eq!(third.sent("a.rpm"), body.len());
 
-    // A list that is of no use, or not to be had, changes nothing.
+    // An invalid or unavailable metalink leaves the current mirrors in place.
     lists.put(LIST, Page::new(b"<html>Log in</html>".to_vec()));
     node.signal("-HUP");
     node.wait_for_words("the list contains no HTTP or HTTPS repository mirror");

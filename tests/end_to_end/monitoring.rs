@@ -1,4 +1,4 @@
-//! Tests of monitoring: the metrics by Prometheus' own tool, and the rules and panels in `deploy/`.
+//! Checks the metrics with `promtool`, along with the alert rules and dashboard panels in `deploy/`.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -13,7 +13,7 @@ fn deployed(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy").join(name)
 }
 
-/// Returns the complaints of Debian's `promtool`; nothing when all is well.
+/// Returns the errors that `promtool` reports, or an empty string if there are none.
 fn promtool(arguments: &[&str], input: &[u8]) -> String {
     let mut tool = Command::new("promtool")
         .args(arguments)
@@ -29,7 +29,7 @@ fn promtool(arguments: &[&str], input: &[u8]) -> String {
     String::from_utf8(text).unwrap()
 }
 
-/// Names of metrics in a text.
+/// Returns the metric names that occur in `text`.
 fn metrics_in(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("imirror_") || word.starts_with("process_")).map(ToOwned::to_owned).collect()
@@ -149,7 +149,8 @@ fn grafana_dashboard_is_valid() {
     for (i, target) in panels.iter().flat_map(|panel| panel["targets"].as_array().unwrap()).enumerate() {
         let expression = target["expr"].as_str().unwrap();
         assert!(expression.contains("$instance") && target["datasource"]["uid"] == "${datasource}", "{expression}");
-        // As Grafana fills it in; a rule is the way to have an expression checked.
+        // Substitute the Grafana variables, and wrap the expression in a recording rule so that `promtool` can check
+        // it.
         let filled = expression.replace("$__rate_interval", "5m").replace("$__range", "1d").replace("$instance", ".*");
         rules += &format!("  - record: panel:{i}\n    expr: {}\n", serde_json::Value::from(filled));
     }

@@ -1,5 +1,5 @@
-//! One object from several nodes at once: hosts of a LAN whose cables are slow. What came over each cable, and the origin's count,
-//! are the judges.
+//! Tests downloading one object from several peers at once over slow links. The assertions use the byte counts of each
+//! link and of the origin.
 
 use imirror_tests::content;
 use imirror_tests::http::Connection;
@@ -13,14 +13,14 @@ use crate::liar::Liar;
 const RATE: &str = "10mbit";
 const SIZE: usize = 10_000_000;
 
-/// Two hosts with slow cables hold something that a node on a third has not got.
+/// Two nodes on slow links hold an object that a third node does not have.
 struct Scene {
     site: Vec<Node>,
     origin: Origin,
     lan: Lan,
     url: String,
     body: Vec<u8>,
-    /// Bytes that the holders had sent before.
+    /// The number of bytes that each holder had sent before the download.
     before: [u64; 2],
     fetched: usize,
 }
@@ -28,7 +28,7 @@ struct Scene {
 impl Scene {
     fn of_two_nodes() -> Self {
         let (lan, origin, url, body) = Self::begin();
-        // Each fetches it for itself.
+        // Partition the two nodes, so that each fetches its own copy.
         lan.part(&[0], &[1]);
         let mut site: Vec<Node> = (0..2).map(|place| start(&lan, place, TOKEN, "")).collect();
         assert!(site.iter().all(|node| node.get(&url).body == body));
@@ -55,7 +55,7 @@ impl Scene {
         Self { site, origin, lan, url, body, before, fetched }
     }
 
-    /// A client of the third node that has got the first bytes, while both holders send.
+    /// Returns a client of the third node that has received the first bytes while both holders are sending.
     fn client(&self) -> Connection {
         let host = self.lan.host(2);
         let mut client = Connection::over(host.connect((host.address(), 3142).into()).unwrap());
@@ -74,14 +74,14 @@ impl Scene {
         [0, 1].map(|place| self.lan.sent_by(place) - self.before[place])
     }
 
-    /// The client gets the rest of it, upstream is not asked, and hardly anything has come twice.
+    /// Asserts that the client receives the rest of the object, with no upstream request and little duplicate transfer.
     fn goes_well(&self, mut client: Connection) {
         assert!(client.read(SIZE - 100_000) == self.body[100_000..]);
         assert_eq!(self.origin.seen(RPM).len(), self.fetched);
         let received = self.asker().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
         let size = SIZE as u64;
         assert!((size..=size * 105 / 100).contains(&received), "{received} bytes for {size}");
-        // That much and the packets' heads; what was on its way from one that failed counts as well.
+        // The margin covers packet headers and data that was in flight from a failed peer.
         let sent: u64 = self.sent().iter().sum();
         assert!(sent < size * 115 / 100, "{:?} for {size}", self.sent());
     }
@@ -93,7 +93,7 @@ fn two_slow_peers_each_send_half() {
     let client = scene.client();
     scene.goes_well(client);
     let sent = scene.sent();
-    // At the same rate over both cables: in half the time that one of them would take. A twentieth is for the packets' heads.
+    // Equal shares on both links halve the download time. Packet headers add about 5%.
     assert!(sent.iter().sum::<u64>() < SIZE as u64 * 110 / 100, "{sent:?}");
     assert!(sent.iter().all(|sent| *sent > SIZE as u64 * 2 / 5), "{sent:?}");
 }

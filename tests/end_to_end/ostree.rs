@@ -1,4 +1,4 @@
-//! Flatpak and OSTree, by their own programs: what changes comes from the server, all else from the node.
+//! Tests real Flatpak and OSTree clients. Mutable files come from the server, and all other files come from the node.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::clients::{find, run};
 
-/// A server, a node, and a folder for the rest.
+/// An origin, a node and a scratch directory.
 struct World {
     origin: Origin,
     node: Node,
@@ -29,12 +29,12 @@ impl World {
         self.folder.path().join(name)
     }
 
-    /// Returns the node's URL for a file of the server.
+    /// Returns the node's base URL for files on the origin.
     fn at_node(&self) -> String {
         format!("http://{}/{}/", self.node.address(), self.origin.address())
     }
 
-    /// Makes a commit of files, and publishes the repository.
+    /// Creates an OSTree commit and publishes the repository.
     fn commit(&self, version: u64) {
         let (repo, tree) = (self.path("server"), self.path("tree"));
         if !repo.exists() {
@@ -49,7 +49,7 @@ impl World {
         self.origin.put_tree(&repo);
     }
 
-    /// A client's repository, which asks the node first and then the server.
+    /// Creates a client repository that tries the node first and then the origin.
     fn client(&self, name: &str) -> PathBuf {
         let repo = self.path(name);
         run(Command::new("ostree").args(["init", "--mode=bare-user"]).arg(repo_option(&repo)));
