@@ -1,4 +1,4 @@
-//! On which connection a request goes: an idle one, a new one, or one to another address of the host.
+//! Chooses the connection for a request: an idle one, a new one, or one to another address of the same host.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::config;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 
-/// A request as it goes out.
+/// A request that is ready to be sent, with its destination and timeouts.
 struct Outgoing<'a> {
     url: &'a Url,
     host: &'a Arc<str>,
@@ -31,7 +31,7 @@ struct Outgoing<'a> {
     patience: Patience,
 }
 
-/// The head of an answer, and where its body comes from.
+/// A response and the connection from which its body is read.
 type Exchanged = (http::Response<Incoming>, HttpConnection);
 
 impl Upstreams {
@@ -79,7 +79,8 @@ impl Upstreams {
         Ok(Answer { status, fields, body, url, via })
     }
 
-    /// Sends a request to further addresses of the host, when one says nothing for a while, or breaks off.
+    /// Sends a request, and repeats it on another address of the host if the first address fails or has not responded
+    /// within `PAUSE`.
     async fn send_hedged(&self, question: &Outgoing<'_>, idle: Option<HttpConnection>) -> Result<Exchanged, Fault> {
         let asked = Mutex::default();
         let mut first = self.send_once(question, idle, None, &asked).boxed();
@@ -88,7 +89,7 @@ impl Upstreams {
             Ok(answered) => return answered,
             Err(_) => None,
         };
-        // While it is being resolved or dialled all its addresses are tried anyway.
+        // A second attempt is pointless before a connection exists, because dialling already tries every address.
         let to_blame = asked.lock().filter(|_| self.0.connector.resolver.known(question.url.host()).len() > 1);
         let Some(address) = to_blame else {
             return match early {
@@ -106,7 +107,7 @@ impl Upstreams {
         select_ok([first, second]).await.map(|(answered, _)| answered)
     }
 
-    /// On an idle connection if there is one, else on its own. `asked` is the address at its other end.
+    /// Sends a request on the idle connection, if given, or on a new one. Stores the server's address in `asked`.
     async fn send_once(
         &self,
         question: &Outgoing<'_>,
@@ -121,7 +122,7 @@ impl Upstreams {
             }
             let (received, before) = (idle.received.clone(), idle.received.bytes());
             match exchange::exchange(idle, head.clone(), None, host, patience.head).await {
-                // It had been closed in this very moment.
+                // The server closed the idle connection just as it was reused, so retry on a new one.
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.bytes() == before => {}
                 answered => return answered,
             }
@@ -130,7 +131,8 @@ impl Upstreams {
         let (stream, hop) = match tokio::time::timeout(PAUSE, &mut connecting).await {
             Ok(connected) => connected?,
             Err(_) => {
-                // A client with an older version need not wait, too, while this goes on.
+                // Mark the host as down while the attempt continues, so that other clients get a cached version without
+                // waiting.
                 let detail = format!("no response after {} ms", PAUSE.as_millis()).into();
                 let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
                 self.remember_failure(url, head.headers().clone(), &fault);
@@ -142,7 +144,8 @@ impl Upstreams {
     }
 }
 
-/// Values as they are read are slices of all that was read with them, up to [`super::READ_MAX`]: whoever keeps one would keep that, too.
+/// Copies header values out of the read buffer. Otherwise, keeping one value would keep up to [`super::READ_MAX`] bytes
+/// allocated.
 pub(super) fn own_values(fields: &mut HeaderMap) {
     for value in fields.values_mut() {
         if let Ok(own) = HeaderValue::from_bytes(value.as_bytes()) {
@@ -151,7 +154,7 @@ pub(super) fn own_values(fields: &mut HeaderMap) {
     }
 }
 
-/// The head of a request as it goes out.
+/// Builds the request line and headers to send.
 fn outgoing(
     method: &Method,
     url: &Url,
@@ -167,7 +170,7 @@ fn outgoing(
         fields.insert(PROXY_AUTHORIZATION, value);
     }
     if has_body && !fields.contains_key(CONTENT_LENGTH) {
-        // Said in words, since hyper takes a GET without a length to have no body.
+        // Set the header explicitly, because hyper assumes that a GET without a length has no body.
         fields.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
     let mut request = http::Request::new(());

@@ -1,5 +1,5 @@
-//! Packages that a proxy on the way out keeps from this site: it sends a page of its own in their place, which clients get as it is. The node says whose page
-//! that is, and what its administrator has to permit.
+//! Detects packages that an outbound proxy blocks and replaces with its own web page. Clients receive that page
+//! unchanged. The node reports which proxy sent it and what the proxy's administrator must allow.
 
 use http::{HeaderMap, StatusCode};
 
@@ -11,11 +11,12 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::rules::packages::is_web_page;
 
-/// Squid's name for an error of its own.
+/// The header with which Squid marks its own error pages.
 const SQUID_ERROR: &str = "x-squid-error";
 
 impl Upstreams {
-    /// Looks at an answer to a request for a package. `is_page`: it has come with 200, and is none.
+    /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
+    /// page instead of a package.
     pub fn look_for_block(&self, url: &Url, answer: &Answer, is_page: bool) {
         let name = (About::Page, host_of(url));
         match blocked(self.0.connector.parent(url.host()), url, answer.status, &answer.fields, is_page) {
@@ -29,12 +30,12 @@ impl Upstreams {
     }
 }
 
-/// Do the rules of a Squid forbid it?
+/// Returns whether Squid's access rules denied the request.
 pub(super) fn is_by_squid(status: StatusCode, fields: &HeaderMap) -> bool {
     status == StatusCode::FORBIDDEN && fields.contains_key(SQUID_ERROR)
 }
 
-/// The fault of whoever has sent a page, unless it is the server itself.
+/// Returns a fault if the response appears to be a proxy's block page.
 fn blocked(
     parent: Option<&ParentProxy>,
     url: &Url,
@@ -57,7 +58,7 @@ fn blocked(
             );
             Some(parent::fault(proxy, detail))
         }
-        // Over HTTPS nobody else can answer.
+        // An intercepting proxy cannot forge an HTTPS response.
         None if (is_page || is_squids) && !url.is_https() => {
             let detail = format!(
                 "a web page instead of a package ({code}). If the page comes from an intercepting proxy, {}",

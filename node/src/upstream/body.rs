@@ -1,4 +1,5 @@
-//! The body of an answer. Whoever reads it drives the connection: no task of its own, no channel in between.
+//! The body of an upstream response. Reading the body drives the connection directly, without a separate task or
+//! channel.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,30 +17,30 @@ use super::pool::{HttpConnection, Pool, Route};
 use crate::fault::{Cause, Fault};
 use crate::os::rate::Limiter;
 
-/// See the module head. Dropping it in the middle closes the connection.
+/// A streaming response body. Dropping it before the end closes the connection.
 pub struct AnswerBody {
-    /// Bytes that were looked at already, and are still to be read.
+    /// Bytes that were read ahead and have not been returned to the reader yet.
     first: Option<Bytes>,
-    /// Bytes still to come, where hyper does not count them.
+    /// Number of bytes remaining, if the length is known but hyper does not enforce it.
     left: Option<u64>,
     incoming: Incoming,
     length: Option<u64>,
     has_end: bool,
-    /// Gone when it has gone back to the pool or has failed.
+    /// `None` once the connection has failed or has been returned to the pool.
     connection: Option<HttpConnection>,
     source: BodySource,
     limiter: Arc<Limiter>,
     stall: Duration,
-    /// When patience ends, if bytes are being waited for.
+    /// When the stall timeout expires. It applies only while waiting for data.
     deadline: Pin<Box<Sleep>>,
     is_waiting: bool,
-    /// The fault so far: a broken body never comes to a proper end.
+    /// The first error. Every later read repeats it, so that a broken body never appears complete.
     fault: Option<Fault>,
-    /// Until when the rate limit holds us back.
+    /// The delay that the rate limit imposes before the next read.
     pause: Option<Pin<Box<Sleep>>>,
 }
 
-/// The server that sends a body, and the place of its connection afterwards.
+/// The host that sends a body, and the pool to which its connection is returned.
 pub(super) struct BodySource {
     pub(super) host: Arc<str>,
     pub(super) pool: Arc<Pool>,
@@ -47,8 +48,8 @@ pub(super) struct BodySource {
 }
 
 impl AnswerBody {
-    /// `is_chunked`: its last chunk tells where it ends. The announced length counts also where hyper reads to the end of the connection, as it does
-    /// when a transfer coding is named that is none.
+    /// Wraps a hyper body. The `announced` length is enforced even when hyper reads until the connection closes, as it
+    /// does when `Transfer-Encoding` names no actual coding.
     pub(super) fn new(
         incoming: Incoming,
         is_chunked: bool,
@@ -80,17 +81,19 @@ impl AnswerBody {
         body
     }
 
-    /// Length of the whole body, if upstream told it.
+    /// Returns the length of the whole body, if upstream reported it.
     pub fn length(&self) -> Option<u64> {
         self.length
     }
 
-    /// Does anything but the end of the connection say where it ends? If not, what ends properly may still be a part of the content.
+    /// Returns whether the body is delimited by a length or by chunked encoding. Otherwise a truncated body cannot be
+    /// distinguished from a complete one.
     pub fn has_end(&self) -> bool {
         self.has_end
     }
 
-    /// Reads so many bytes of it at most; why these are not all, if they are not.
+    /// Reads up to `most` bytes. Returns them together with an error if the body is longer or could not be read
+    /// completely.
     pub async fn read(&mut self, most: usize) -> (Bytes, Result<(), Fault>) {
         let mut all = BytesMut::new();
         let end = loop {
@@ -108,10 +111,10 @@ impl AnswerBody {
         (all.freeze(), end)
     }
 
-    /// Reads all of it, to give it out later as one piece.
+    /// Buffers the whole body, which the next read returns as one piece.
     ///
     /// # Errors
-    /// As of [`Self::chunk`].
+    /// The same as for [`Self::chunk`].
     pub(super) async fn read_ahead(&mut self) -> Result<(), Fault> {
         let mut all = BytesMut::new();
         while let Some(piece) = self.chunk().await? {
@@ -121,25 +124,25 @@ impl AnswerBody {
         Ok(())
     }
 
-    /// From now on no pause may be longer than this.
+    /// Sets the stall timeout and restarts it.
     pub fn set_patience(&mut self, stall: Duration) {
         self.stall = stall;
         self.deadline.as_mut().reset(Instant::now() + stall);
     }
 
-    /// The first bytes, which come again with the rest; none of an empty body.
+    /// Returns the first piece without consuming it. The piece is empty if the body is empty.
     ///
     /// # Errors
-    /// As of [`Self::chunk`].
+    /// The same as for [`Self::chunk`].
     pub async fn first(&mut self) -> Result<Bytes, Fault> {
         self.first = self.chunk().await?;
         Ok(self.first.clone().unwrap_or_default())
     }
 
-    /// The next bytes; `None` at a proper end.
+    /// Returns the next piece, or `None` at the end of the body.
     ///
     /// # Errors
-    /// `Stalled`, `Truncated` or `Malformed`; the connection is closed then.
+    /// Fails with `Stalled`, `Truncated` or `Malformed`, and closes the connection.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Fault> {
         loop {
             let Some(frame) = std::future::poll_fn(|cx| self.poll(cx)).await? else { return Ok(None) };
@@ -195,11 +198,11 @@ impl AnswerBody {
         }
     }
 
-    /// A connection hands over bytes only when they have been asked for: what it has already is got at the second turn.
+    /// Polls twice, because the connection delivers data only after the body has requested it.
     fn poll_incoming(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         for _ in 0..2 {
             if let Some(connection) = &mut self.connection {
-                // When it has ended the body says how.
+                // If the connection has ended, the body reports the reason.
                 let _ = connection.poll(cx);
             }
             let polled = Pin::new(&mut self.incoming).poll_frame(cx);
@@ -210,7 +213,7 @@ impl AnswerBody {
         Poll::Pending
     }
 
-    /// Waits for bytes, but not longer than patience lasts.
+    /// Waits for data, and fails when the stall timeout expires.
     fn wait<T>(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Fault>> {
         if !std::mem::replace(&mut self.is_waiting, true) {
             self.deadline.as_mut().reset(Instant::now() + self.stall);
@@ -225,7 +228,8 @@ impl AnswerBody {
         self.fault.insert(Fault::new(cause)).clone()
     }
 
-    /// A reader who knows the length does not come back for the end: the connection goes back with the last byte.
+    /// Returns the connection to the pool with the last byte, because a reader that knows the length does not poll
+    /// again.
     fn release_at_end(&mut self) {
         if self.incoming.is_end_stream() {
             self.release();

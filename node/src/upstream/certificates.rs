@@ -1,5 +1,6 @@
-//! Trusted certificates: those of authorities that this machine trusts, and those that it trusts themselves. Internal servers often have one
-//! of the latter kind, made with `openssl req -x509`; curl and the package managers accept them.
+//! Verifies server certificates against the machine's trust store. A certificate is accepted if a trusted CA issued it
+//! or if it is in the trust store itself. Internal servers often use a self-signed certificate from `openssl req
+//! -x509`, and curl and the package managers accept those.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-/// See the module head.
+/// A verifier that accepts both CA-issued and directly trusted certificates.
 #[derive(Debug)]
 pub(super) struct Certificates {
     authorities: Arc<WebPkiServerVerifier>,
@@ -19,7 +20,7 @@ pub(super) struct Certificates {
 }
 
 impl Certificates {
-    /// Trusts these, and whom they vouch for; `None` if none of them is usable.
+    /// Trusts these certificates and any that they issued. Returns `None` if none of them is usable.
     pub(super) fn trusting(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Option<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
@@ -39,7 +40,7 @@ impl ServerCertVerifier for Certificates {
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::*;
         match self.authorities.verify_server_cert(own, intermediates, name, ocsp_response, now) {
-            // The times of a certificate are checked before all else: any other error says that they are right.
+            // The validity period is checked first, so any other error implies that the certificate is currently valid.
             Err(Error::InvalidCertificate(
                 error @ (Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } | BadEncoding),
             )) => Err(error.into()),
@@ -71,7 +72,8 @@ impl ServerCertVerifier for Certificates {
     }
 }
 
-/// Is a trusted certificate for this host? One without alternative names has the host as the common name of its subject.
+/// Checks that a trusted certificate is valid for `host`. Falls back to the common name if there are no alternative
+/// names.
 fn is_for(trusted: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
     match verify_server_name(&ParsedCertificate::try_from(trusted)?, host) {
         Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }))
@@ -84,7 +86,7 @@ fn is_for(trusted: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Err
 }
 
 fn has_common_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
-    // The object identifier 2.5.4.3, the type of the text, its length, and the text.
+    // Match the DER encoding: the object identifier 2.5.4.3, the string type, the length, and the string.
     const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
     let mut subjects = RootCertStore::empty();
     subjects.add_parsable_certificates([certificate.clone()]);

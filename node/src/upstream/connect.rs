@@ -1,5 +1,6 @@
-//! Connections: names are resolved here, each address is judged, and exactly that address is dialled; TLS and the parent
-//! proxy's CONNECT come on top. The whole of it has one limit of time.
+//! Opens upstream connections. Each resolved address is checked against the destination rules, and exactly that address
+//! is dialled. One deadline covers name resolution, the TCP connection, the parent proxy's CONNECT and the TLS
+//! handshake.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -38,16 +39,16 @@ impl std::fmt::Display for Hop {
     }
 }
 
-/// Makes connections.
+/// Opens connections to upstream servers and to the parent proxy.
 pub(super) struct Connector {
     config: config::Upstream,
     own: Own,
     pub(super) resolver: HostResolver,
     pub(super) tls: Tls,
     records: Arc<Records>,
-    /// Each connection to the parent has one more of it.
+    /// Counts the connections to the parent proxy: each holds a clone.
     place: Arc<()>,
-    /// The host that the parent has permitted last.
+    /// The host for which the parent proxy most recently accepted a request.
     permitted: Mutex<Option<Arc<str>>>,
 }
 
@@ -62,13 +63,14 @@ impl Connector {
         Self { config, own, resolver, tls, records, place: Arc::default(), permitted: Mutex::default() }
     }
 
-    /// The parent that a request for this host goes through, if any.
+    /// Returns the parent proxy that requests for this host use, if any.
     pub(super) fn parent(&self, host: &str) -> Option<&ParentProxy> {
         self.config.proxy.as_ref().filter(|_| !parent::bypasses(&self.config.no_proxy, host))
     }
 
-    /// A stream to the server of a URL. Through a parent, plain HTTP gets a stream to the parent itself; of the request's `fields`
-    /// it is told which proxies are behind it. `reached` is the address that has taken the connection, while TLS is still being set up.
+    /// Connects to the server of a URL. With a parent proxy, plain HTTP connects to the proxy itself, and HTTPS uses a
+    /// tunnel that receives the loop detection headers from `fields`. `reached` is set to the server's address before
+    /// the TLS handshake starts.
     pub(super) async fn connect(
         &self,
         url: &Url,
@@ -88,7 +90,8 @@ impl Connector {
         Ok((self.secure(url.host(), stream, url.host(), deadline).await?, hop))
     }
 
-    /// Bytes to and from a host, whatever lies between. A parent is asked for a tunnel, and told these `hops`, or left to speak plain HTTP with.
+    /// Connects to a host, directly or through the parent proxy. If `hops` is given, requests a tunnel from the proxy
+    /// with those headers. Otherwise the caller speaks plain HTTP to the proxy.
     pub(super) async fn reach(
         &self,
         host: &str,
@@ -109,7 +112,7 @@ impl Connector {
         Ok((stream, Hop::Parent(parent.host.clone())))
     }
 
-    /// Sets up TLS with a host, which messages call `name`.
+    /// Performs the TLS handshake with `host`. The timeout message refers to the host as `name`.
     async fn secure(&self, host: &str, stream: Stream, name: &str, deadline: Deadline) -> Result<Stream, Fault> {
         let late = |late| no_connection(name, format!("the TLS handshake did not complete {late}"));
         deadline.limit(self.tls.handshake(host, stream), late).await
@@ -156,12 +159,12 @@ impl Connector {
         self.permitted.lock().clone()
     }
 
-    /// How many connections this node has to the parent.
+    /// Returns the number of open connections to the parent proxy.
     pub(super) fn at_parent(&self) -> usize {
         Arc::strong_count(&self.place) - 1
     }
 
-    /// The operator has named it: it may be anywhere.
+    /// Connects to a configured proxy. The destination rules do not apply, except that it must not be this node.
     pub(super) async fn dial_proxy(&self, host: &str, port: u16, deadline: Deadline) -> Result<TcpStream, Fault> {
         let addresses = self.resolve(host, deadline).await?;
         let mut addresses: Vec<_> = addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
@@ -188,7 +191,7 @@ impl Connector {
         }
     }
 
-    /// Is it this node's own address for clients?
+    /// Returns whether `address` is this node's own listening address.
     fn is_own(&self, address: SocketAddr) -> bool {
         let ip = address.ip().to_canonical();
         let is_here = || self.own.addresses.contains(&ip) || net::is_local(ip);
@@ -201,12 +204,14 @@ impl Connector {
     }
 }
 
-/// Puts those addresses of a proxy first to which this node comes from its own address: its rules know the node by that.
+/// Prefers proxy addresses in the same family as this node's own address, because the proxy's access rules list that
+/// address.
 pub(super) fn sort_for(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
     addresses.sort_by_key(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4()));
 }
 
-/// A server with several names there is blamed by one of them alone.
+/// Returns the record name for one address of a host. It includes the host, so that a failure does not affect other
+/// hosts at the same address.
 pub(super) fn address_of(host: &str, address: SocketAddr) -> Name {
     (About::Address, format!("{host} at {address}"))
 }
@@ -215,7 +220,7 @@ async fn race(host: &str, addresses: &[SocketAddr], deadline: Deadline) -> Resul
     deadline.limit(dial(addresses), |late| no_connection(host, format!("no response {late}"))).await
 }
 
-/// Explains a refusal, and how the address can be permitted if it can.
+/// Explains why an address is blocked and, if possible, how to allow it.
 fn refusal_of(host: &str, address: SocketAddr, why: &str) -> String {
     let ip = address.ip().to_string();
     let what = if ip == host { ip } else { format!("{host} is {ip}") };
@@ -233,7 +238,7 @@ fn forbidden(detail: String) -> Fault {
     Fault::new(Cause::DestinationForbidden { detail: detail.into() })
 }
 
-/// When the patience for a connection ends, and how long it was for the message.
+/// The deadline for establishing a connection, and the original timeout for error messages.
 #[derive(Clone, Copy)]
 pub(super) struct Deadline {
     at: Instant,
@@ -245,7 +250,7 @@ impl Deadline {
         Self { at: Instant::now() + patience, patience }
     }
 
-    /// Waits for something that has to be done by then. Else `late` makes the fault of the words for how long that was.
+    /// Runs `work` until the deadline. On timeout, `late` builds the fault from a phrase such as "within 500 ms".
     async fn limit<T>(
         self,
         work: impl Future<Output = Result<T, Fault>>,

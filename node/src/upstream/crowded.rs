@@ -1,5 +1,6 @@
-//! A parent proxy that takes only so many connections of one address: a node has those of all its clients. It closes the next without an answer, or, as Squid's
-//! `maxconn`, forbids whatever is asked. Then one of the others has to end.
+//! Handles parent proxies that limit the connections per IP address. A node reaches such a limit easily, because it
+//! connects on behalf of all its clients. The proxy then closes new connections without a response or, like Squid with
+//! `maxconn`, denies every request. The node retries until one of its other connections has closed.
 
 use std::time::Duration;
 
@@ -10,18 +11,19 @@ use super::Upstreams;
 use super::parent::authority;
 use crate::fault::{Cause, Fault, Retry};
 
-/// So often the parent is asked again.
+/// Interval between retries while the parent proxy is at its connection limit.
 const AGAIN: Duration = Duration::from_millis(250);
 
-/// A parent is waited for so long when it is asked whether it serves this node at all.
+/// Timeout for the probe that checks whether the parent proxy currently accepts any request from this node.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// So often it may forbid a request, and serve this node right after: then it means the request.
+/// If the proxy denies a request this many times while accepting the probe, the denial applies to the request itself.
 const FORBIDDEN_MAX: usize = 2;
 
 impl Upstreams {
-    /// Tries until the parent, if this host has one, accepts the connection: for `patience`, and as long as this node has others there. `is_forbidden` says
-    /// of an answer that it is a refusal by the parent's rules.
+    /// Runs `attempt`, retrying while the parent proxy appears to be at its connection limit. Gives up after
+    /// `patience`, or when this node has no other connections to the proxy. `is_forbidden` identifies a response as a
+    /// denial by the proxy's access rules.
     pub(super) async fn when_accepted<'a, T>(
         &self,
         host: &str,
@@ -48,7 +50,7 @@ impl Upstreams {
             if !has_others || forbidden == FORBIDDEN_MAX || Instant::now() >= deadline {
                 return answered;
             }
-            // These count, too.
+            // Close this connection and the idle ones, because they count towards the proxy's limit.
             drop(answered);
             self.0.pool.clear();
             let is_crowded = is_closed || {

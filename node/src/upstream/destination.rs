@@ -1,31 +1,32 @@
-//! Permitted destinations of requests. Pure. The resolver must ask for each address, and dial exactly the one that was judged.
+//! Pure rules that decide which destinations a node is allowed to connect to. Callers must check every resolved address
+//! and dial exactly the address that was checked.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::config::AllowedDestination;
 
-/// The node's own address for clients. A request that is sent there would go in a circle.
+/// The node's own listening addresses and port. A request sent there would loop.
 #[derive(Debug, Clone)]
 pub struct Own {
     pub port: u16,
     pub addresses: Vec<IpAddr>,
 }
 
-/// The kind of a host in a URL.
+/// The syntactic form of the host in a URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HostForm {
-    /// An address in one of the forms that the resolver of C libraries takes for one.
+    /// An IP address in any notation that the C library's resolver accepts.
     Address(IpAddr),
     /// A name to be resolved.
     Name,
-    /// Looks like a number, but is no address.
+    /// A host that looks numeric but is not a valid address.
     Nonsense,
 }
 
-/// The one reason that no configuration overrules.
+/// The reason for blocking the node's own address, which no configuration can override.
 pub(super) const ITSELF: &str = "the address belongs to this node itself";
 
-/// Says why an address is refused.
+/// Checks whether a node is allowed to connect to this address and port. The error is the reason for blocking it.
 pub fn judge(address: IpAddr, port: u16, allow: &[AllowedDestination], own: &Own) -> Result<(), &'static str> {
     let address = address.to_canonical();
     if port == 0 {
@@ -48,7 +49,7 @@ pub fn judge(address: IpAddr, port: u16, allow: &[AllowedDestination], own: &Own
     }
 }
 
-/// Says why a destination is refused whose name somebody else (the parent proxy) resolves: by what its text tells.
+/// Checks a destination by its host text alone, for requests whose host the parent proxy resolves.
 pub(super) fn judge_text(host: &str, port: u16, allow: &[AllowedDestination], own: &Own) -> Result<(), &'static str> {
     match classify_host(host) {
         HostForm::Address(address) => judge(address, port, allow, own),
@@ -59,8 +60,9 @@ pub(super) fn judge_text(host: &str, port: u16, allow: &[AllowedDestination], ow
     }
 }
 
-/// Does a name that leads to this address mean this machine as others reach it? So it does where a machine has its own name on loopback, as
-/// Debian writes it into `/etc/hosts`. Only the ports of web servers are meant: the machine's firewall does not see such a request.
+/// Returns whether a name that resolves to loopback should be treated as this machine's external address. Debian maps
+/// the machine's own name to loopback in `/etc/hosts`. Only ports 80 and 443 qualify, because such a request bypasses
+/// the machine's firewall.
 pub(super) fn means_this_machine(host: &str, address: SocketAddr) -> bool {
     address.ip().is_loopback()
         && matches!(address.port(), 80 | 443)
@@ -80,7 +82,7 @@ fn is_localhost(host: &str) -> bool {
 
 fn is_refused(address: IpAddr) -> bool {
     match address {
-        // The last is the metadata service of a cloud outside of link-local.
+        // 100.100.100.200 is a cloud metadata service outside the link-local range.
         IpAddr::V4(v4) => matches!(v4.octets(), [0 | 127 | 224.., ..] | [169, 254, ..] | [100, 100, 100, 200]),
         IpAddr::V6(v6) => {
             v6.is_loopback()
@@ -92,13 +94,13 @@ fn is_refused(address: IpAddr) -> bool {
     }
 }
 
-/// The cloud's instance metadata service, which has a unique local address.
+/// Returns whether this is the unique local address of the EC2 instance metadata service.
 fn is_metadata(v6: Ipv6Addr) -> bool {
     v6 == Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)
 }
 
-/// IPv4 addresses that a translator or tunnel would take out of an IPv6 address: v4-compatible, NAT64 (RFC 6052, RFC
-/// 8215), 6to4 (RFC 3056), server and client of Teredo (RFC 4380).
+/// Returns the IPv4 addresses that a translator or tunnel would extract from an IPv6 address: IPv4-compatible, NAT64
+/// (RFC 6052, RFC 8215), 6to4 (RFC 3056), and the Teredo server and client (RFC 4380).
 fn embedded_v4(address: IpAddr) -> [Option<IpAddr>; 2] {
     let IpAddr::V6(v6) = address else { return [None, None] };
     let v4 = |high: u16, low: u16| Some(IpAddr::V4((u32::from(high) << 16 | u32::from(low)).into()));
@@ -129,7 +131,7 @@ pub(super) fn classify_host(host: &str) -> HostForm {
     }
 }
 
-/// One to four numbers, decimal, octal or hexadecimal, the last of which fills the remaining bytes.
+/// Parses one to four decimal, octal or hexadecimal numbers. The last number fills the remaining bytes of the address.
 fn inet_aton(text: &str) -> Option<Ipv4Addr> {
     let number = |part: &str| -> Option<u64> {
         let (digits, radix) = match part.as_bytes() {

@@ -1,5 +1,5 @@
-//! Happy Eyeballs (RFC 8305): the addresses of a host are tried one after the other with a short head start each, IPv6
-//! and IPv4 in turn, and the first connection wins.
+//! Happy Eyeballs (RFC 8305): tries a host's addresses with a short delay between attempts, alternating between IPv6
+//! and IPv4, and uses the first connection that succeeds.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -15,18 +15,19 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::fault::{Cause, Fault};
 use crate::os::in_turn::InTurn;
 
-/// The head start of an address before the next one is tried too (RFC 8305 section 5).
+/// Delay before the next address is tried in parallel (RFC 8305 section 5).
 const STAGGER: Duration = Duration::from_millis(250);
 
-/// Bytes that the kernel takes in before they are read, of what comes from this machine, such as from a parent proxy: there is no way for
-/// them to be on. By itself it would take in megabytes, and the server would keep the processor until it has sent them, while a client
-/// waits for the first. With less than this the two take turns more often, which costs more of the processor than there is to gain.
+/// Receive buffer size for loopback connections, such as to a local parent proxy. Loopback has no latency that a large
+/// buffer would hide. With the default of several megabytes, the server would occupy the CPU until the buffer is full,
+/// delaying the client's first byte. A smaller buffer costs more in context switches than it gains.
 const LOOPBACK_WINDOW: u32 = 512 * 1024;
 
-/// Connects to one of the addresses; the caller bounds the time.
+/// Connects to one of the addresses. The caller must apply a timeout.
 ///
 /// # Errors
-/// `Refused` if all that answered refused, else `NoConnection`.
+/// Fails with `Refused` if every routable address refused the connection, with `Limit` if this machine is out of
+/// resources, and otherwise with `NoConnection`.
 pub(super) async fn dial(addresses: &[SocketAddr]) -> Result<(TcpStream, SocketAddr), Fault> {
     race(interleave(addresses), connect).await
 }
@@ -40,7 +41,7 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     socket.connect(address).await
 }
 
-/// The families in turn, starting with that of the first address, otherwise in the given order.
+/// Alternates between address families, starting with that of the first address and otherwise keeping the order.
 fn interleave(addresses: &[SocketAddr]) -> VecDeque<SocketAddr> {
     let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (mut first, mut second): (VecDeque<_>, VecDeque<_>) =
@@ -74,8 +75,8 @@ where
     Err(worst(failures))
 }
 
-/// One fault for all: "refused" only when nothing else happened, since another address may yet come to life. That this machine has no IPv6
-/// says nothing of a host that has IPv4, too.
+/// Selects the fault to report. Other errors outrank a refusal, because those addresses may still become reachable. A
+/// missing route ranks last, because lacking IPv6 says nothing about a host that also has IPv4.
 fn worst(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
     let rank = |kind| match kind {
         io::ErrorKind::ConnectionRefused => 1,
@@ -116,7 +117,7 @@ mod tests {
     async fn little_waits_in_the_kernel_of_what_comes_from_this_machine() {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (stream, _) = dial(&[server.local_addr().unwrap()]).await.unwrap();
-        // The kernel may give less than is asked for.
+        // The kernel can adjust the requested size, so compare with a reference socket.
         let same = TcpSocket::new_v4().unwrap();
         same.set_recv_buffer_size(LOOPBACK_WINDOW).unwrap();
         assert_eq!(SockRef::from(&stream).recv_buffer_size().unwrap(), same.recv_buffer_size().unwrap() as usize);

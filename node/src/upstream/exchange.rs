@@ -1,4 +1,4 @@
-//! One request and the head of its answer on one connection.
+//! Sends one request on a connection and receives the response headers.
 
 use std::error::Error;
 use std::io;
@@ -20,7 +20,7 @@ use super::pool::HttpConnection;
 use super::stream::Stream;
 use crate::fault::{Cause, Fault};
 
-/// Longest head of an answer: as long as curl takes.
+/// Maximum size of the response headers in bytes, the same limit as in curl.
 const HEAD_MAX: usize = 300 * 1024;
 
 const HEADERS_MAX: usize = 512;
@@ -28,16 +28,16 @@ const HEADERS_MAX: usize = 512;
 /// A request's body.
 pub type OutBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
-/// Speaks HTTP/1.1 on a stream. Bytes are read in pieces of at most `read_max`.
+/// Starts an HTTP/1.1 client on a stream. Each read returns at most `read_max` bytes.
 pub(super) async fn open(stream: Stream, hop: Hop, host: &Arc<str>, read_max: usize) -> Result<HttpConnection, Fault> {
     let received = stream.received();
     let opened = http1::Builder::new()
         .title_case_headers(true)
         .max_header_size(HEAD_MAX)
         .max_buf_size(read_max)
-        // They are taken away (RFC 9112 5.1).
+        // Spaces after a header name are removed (RFC 9112 section 5.1).
         .allow_spaces_after_header_name_in_responses(true)
-        // Heads that curl and apt read are read here, too.
+        // Accept the same malformed headers as curl and apt.
         .allow_obsolete_multiline_headers_in_responses(true)
         .ignore_invalid_headers_in_responses(true)
         .max_headers(HEADERS_MAX)
@@ -47,7 +47,8 @@ pub(super) async fn open(stream: Stream, hop: Hop, host: &Arc<str>, read_max: us
     Ok(HttpConnection::new(sender, driver, received, hop))
 }
 
-/// Sends a request and waits for the head of the answer: for `patience`, or for so long after an upload last moved.
+/// Sends a request and waits up to `patience` for the response headers. The timeout is extended while an upload makes
+/// progress.
 pub(super) async fn exchange(
     mut connection: HttpConnection,
     request: http::Request<()>,
@@ -93,7 +94,7 @@ pub(super) async fn exchange(
     }
 }
 
-/// Classifies an error of hyper's.
+/// Converts a hyper error into a fault.
 pub(super) fn broken(host: &Arc<str>, error: &hyper::Error) -> Fault {
     let mut detail = error.to_string();
     let mut kind = None;
@@ -111,7 +112,7 @@ pub(super) fn broken(host: &Arc<str>, error: &hyper::Error) -> Fault {
             format!("the response headers from {host} exceed the limit of {HEAD_MAX} bytes or {HEADERS_MAX} headers");
         return Fault::new(Cause::Limit { detail: detail.into() });
     }
-    // hyper reports bad chunks as errors of the stream.
+    // hyper reports invalid chunked encoding as an I/O error.
     let is_malformed =
         error.is_parse() || matches!(kind, Some(io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput));
     let (host, detail) = (host.clone(), detail.into());

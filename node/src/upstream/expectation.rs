@@ -1,4 +1,5 @@
-//! Does an answer fit what was asked? What hyper lets through and RFC 9110 and 9112 do not. Pure.
+//! Pure checks that a response matches its request. They reject responses that hyper accepts but RFC 9110 and RFC 9112
+//! forbid.
 
 use std::sync::Arc;
 
@@ -12,11 +13,11 @@ use crate::fault::{Cause, Fault};
 use crate::rules::quirks;
 use crate::rules::resume::{ContentRange, decimal};
 
-/// The parts of a request that decide which answers make sense.
+/// The properties of a request that determine which responses are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ExpectedAnswer {
     range: bool,
-    /// A range in another unit than bytes: what fits it is not ours to judge.
+    /// Whether the range uses a unit other than bytes, in which case `Content-Range` is not validated.
     foreign_unit: bool,
     condition: bool,
 }
@@ -31,11 +32,11 @@ impl ExpectedAnswer {
         }
     }
 
-    /// Refuses an answer that nobody can use safely, and brings the fields of the others in order: one framing, one
-    /// length. To be called before the hop-by-hop fields are removed. Says what the status means.
+    /// Validates a response, normalises its framing headers and returns its effective status. Call this before the
+    /// hop-by-hop headers are removed.
     ///
     /// # Errors
-    /// `Malformed`.
+    /// Fails with `Malformed` if the response cannot be used safely.
     pub(super) fn check(
         self,
         host: &Arc<str>,
@@ -46,7 +47,7 @@ impl ExpectedAnswer {
         if let Some(range) = &range {
             fields.insert(CONTENT_RANGE, range.to_value());
         }
-        // Some servers say so of the whole.
+        // Some servers send 206 with the complete content although no range was requested.
         let is_whole =
             status == StatusCode::PARTIAL_CONTENT && !self.range && range.is_some_and(|range| range.is_all());
         let status = if is_whole && is_sound_partial(fields) { StatusCode::OK } else { status };
@@ -65,7 +66,7 @@ impl ExpectedAnswer {
     }
 }
 
-/// One `Content-Length` at most, and none beside `Transfer-Encoding`, which overrides it (RFC 9112 section 6.3).
+/// Leaves at most one `Content-Length`, and none if `Transfer-Encoding` overrides it (RFC 9112 section 6.3).
 fn settle_framing(status: StatusCode, fields: &mut HeaderMap) -> Result<(), &'static str> {
     if fields.contains_key(TRANSFER_ENCODING) {
         let superfluous = match quirks::transfer_codings(fields)[..] {
@@ -85,7 +86,7 @@ fn settle_framing(status: StatusCode, fields: &mut HeaderMap) -> Result<(), &'st
     Ok(())
 }
 
-/// The value of all `Content-Length` fields, which may repeat one value (RFC 9110 section 8.6).
+/// Returns the `Content-Length`. Repeated values are allowed if they are identical (RFC 9110 section 8.6).
 fn length(fields: &HeaderMap) -> Result<Option<u64>, &'static str> {
     let mut length = None;
     for value in fields.get_all(CONTENT_LENGTH) {
@@ -99,7 +100,7 @@ fn length(fields: &HeaderMap) -> Result<Option<u64>, &'static str> {
     Ok(length)
 }
 
-/// A 206 has one range, whose length is that of its body, or is multipart.
+/// Returns whether a 206 response is multipart or has a valid range that matches its body length.
 fn is_sound_partial(fields: &HeaderMap) -> bool {
     let text = |name| fields.get(name).and_then(|v: &HeaderValue| v.to_str().ok()).unwrap_or_default();
     if !fields.contains_key(CONTENT_RANGE) {

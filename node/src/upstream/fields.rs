@@ -1,4 +1,4 @@
-//! Fields that belong to one connection and not to the message (RFC 9110 section 7.6.1). Pure.
+//! Pure functions that filter headers, in particular hop-by-hop headers (RFC 9110 section 7.6.1).
 
 use http::header::{
     AGE, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, DATE, EXPECT, EXPIRES, HOST, SET_COOKIE,
@@ -8,13 +8,13 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::family::client_of;
 
-/// Hop-by-hop in every message, named by `Connection` or not; besides these all of `proxy-*` but `Proxy-Status`, in which each
-/// proxy says what it has met (RFC 9209).
+/// Headers that are always hop-by-hop, whether or not `Connection` lists them. All `Proxy-*` headers are too, except
+/// `Proxy-Status`, in which each proxy reports its errors (RFC 9209).
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "te", "trailer", "transfer-encoding", "upgrade", "keep-alive", "http2-settings"];
 
-/// End-to-end fields that a sender may not remove by naming them in `Connection`: it would change what the message means, or
-/// let a cache reuse it more freely than its origin meant, or hide from a proxy that it goes in a circle.
+/// End-to-end headers that are kept even if `Connection` lists them. Removing one would change the message's meaning,
+/// allow more caching than the origin intended, or hide a proxy loop.
 const KEPT: [HeaderName; 12] = [
     HOST,
     CONTENT_LENGTH,
@@ -30,7 +30,7 @@ const KEPT: [HeaderName; 12] = [
     HeaderName::from_static("cdn-loop"),
 ];
 
-/// Removes what concerns one connection only: the fields that `Connection` names, and those always hop-by-hop.
+/// Removes the hop-by-hop headers, including those that `Connection` lists.
 pub fn strip_hop_by_hop(fields: &mut HeaderMap) {
     let named: Vec<HeaderName> = fields
         .get_all(CONNECTION)
@@ -46,8 +46,8 @@ pub fn strip_hop_by_hop(fields: &mut HeaderMap) {
     remove_if(fields, |name| HOP_BY_HOP.contains(&name) || name.starts_with("proxy-") && name != "proxy-status");
 }
 
-/// Brings a request's fields into the form in which they are sent: `Host` is made from the URL, and an expectation has
-/// been met by whoever holds the body. A length without a body would make the next request part of this one.
+/// Prepares request headers for sending. `Host` is later derived from the URL, and `Expect` has already been handled. A
+/// `Content-Length` without a body is removed, because the server would read the next request as that body.
 pub(super) fn prepare(fields: &mut HeaderMap, has_body: bool) {
     strip_hop_by_hop(fields);
     fields.remove(EXPECT);
@@ -57,7 +57,7 @@ pub(super) fn prepare(fields: &mut HeaderMap, has_body: bool) {
     }
 }
 
-/// Removes all fields that tell who the client is, before a redirect to another host.
+/// Removes all headers that could identify the client, before following a redirect to another host.
 pub(super) fn keep_only_safe(fields: &mut HeaderMap) {
     remove_if(fields, |name| {
         let safe = name.starts_with("if-") || name.starts_with("accept");
@@ -65,14 +65,14 @@ pub(super) fn keep_only_safe(fields: &mut HeaderMap) {
     });
 }
 
-/// Returns the fields by which a request of the node's own introduces itself. Some repositories answer only the package manager that
-/// they are for; to them the node is what its client is.
+/// Returns the client's `User-Agent` header if the client is a known package manager. The node sends it in its own
+/// requests, because some repositories respond only to their package manager.
 pub fn introduction(fields: &HeaderMap) -> HeaderMap {
     let is_known = |agent: &&HeaderValue| client_of(agent.as_bytes()).is_some();
     fields.get(USER_AGENT).filter(is_known).map(|agent| (USER_AGENT, agent.clone())).into_iter().collect()
 }
 
-/// Reduces the fields to those of a probe: as in the request that failed, but for everything that belongs to its content.
+/// Reduces the headers of a failed request to those that a health probe should repeat.
 pub(super) fn keep_only_introduction(fields: &mut HeaderMap) {
     remove_if(fields, |name| !matches!(name, "user-agent" | "accept" | "accept-encoding" | "via" | "cdn-loop"));
 }

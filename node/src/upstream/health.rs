@@ -1,4 +1,4 @@
-//! How servers answer decides whether they are asked again, and when. Those that are down are asked whether they are back.
+//! Tracks which upstream servers are down or busy, and probes unreachable servers until they recover.
 
 use std::time::Duration;
 
@@ -16,38 +16,38 @@ use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
 use crate::rules::quirks;
 
-/// apt's program that looks for a node waits a second for each.
+/// How long `reaches` waits. The apt proxy detection script allows each node only one second.
 const REACHED_SOON: Duration = Duration::from_millis(500);
 
-/// Longest that a `Retry-After` is believed.
+/// Maximum `Retry-After` delay that is honoured.
 const BUSY_MAX: Duration = Duration::from_secs(300);
 
-/// Waits between probes double from the first to the last.
+/// The interval between probes starts at `PROBE_FIRST` and doubles up to `PROBE_LAST`.
 const PROBE_FIRST: Duration = Duration::from_secs(1);
 const PROBE_LAST: Duration = Duration::from_secs(30);
 
-/// Probes at the same time.
+/// Limits the number of concurrent probes.
 static PROBES: Semaphore = Semaphore::const_new(64);
 
 impl Upstreams {
-    /// Why this URL is remembered as busy, or its host as unreachable, if it is.
+    /// Returns the recorded fault if this URL is busy or its host is unreachable.
     pub fn down(&self, url: &Url) -> Option<Fault> {
         let records = &self.0.records;
         records.fault(&(About::Url, url.to_string())).or_else(|| self.way_to(url).find_map(|host| records.down(&host)))
     }
 
-    /// This URL's host has sent bytes that are not what the repository names.
+    /// Records that this URL's host sent content that does not match the repository's checksum.
     pub fn distrust(&self, url: &Url, fault: &Fault) {
         self.0.records.insert((About::Content, host_of(url)), ServerState::Fault(fault.clone()), USUAL);
     }
 
-    /// Has this URL's host sent wrong bytes lately?
+    /// Returns whether this URL's host has recently sent content with a wrong checksum.
     pub fn is_distrusted(&self, url: &Url) -> bool {
         self.0.records.get(&(About::Content, host_of(url))).is_some()
     }
 
-    /// Does this node get answers from this URL's host? Where it has not had one lately it asks now, and does not keep whoever wants to know:
-    /// an answer that takes long is one, unless there was none the last time.
+    /// Returns whether this URL's host is reachable, sending a request if there is no recent record. If the response
+    /// takes longer than `REACHED_SOON`, the host counts as reachable unless it was down the last time.
     pub async fn reaches(&self, url: &Url) -> bool {
         if self.down(url).is_some() {
             return false;
@@ -68,19 +68,19 @@ impl Upstreams {
         }
     }
 
-    /// All that is left alone or asked last now, with the reason.
+    /// Lists the hosts and URLs that are currently avoided or tried last, each with the reason.
     pub fn health(&self) -> Vec<(String, Fault)> {
         self.0.records.faults()
     }
 
-    /// Asks a host that is down whether it is back, ever more rarely, until it answers or nobody has wanted to know for long. Asks for a head, since
-    /// a host that takes connections may still not answer; first for that of `/`, for the host is back as soon as it answers at all, while what failed
-    /// may be slow for itself.
+    /// Probes an unreachable host with exponential backoff until it responds or its record expires. The probe is an
+    /// HTTP request, because a host can accept connections without responding. It requests `/` first: any response
+    /// shows that the host is up, whereas the failed URL may simply be slow.
     fn probe(self, host: Name, since: Timestamp, url: Url, fields: HeaderMap) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut wait = PROBE_FIRST;
             for attempt in 0_u32.. {
-                // By chance up to a quarter later, so that many nodes do not ask at once.
+                // Add up to 25% jitter so that nodes do not probe at the same time.
                 tokio::time::sleep(wait + wait * u32::from(entropy::random_bytes()[0]) / 1024).await;
                 if !self.0.records.is_down_since(&host, since) {
                     return;
@@ -120,7 +120,7 @@ impl Upstreams {
         if !is_no_connection && !matches!(fault.cause, Tls { .. } | Parent { .. } | NoAnswer { .. }) {
             return;
         }
-        // Through a parent the only connection is that to the parent: its failure is every host's.
+        // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it.
         let parent = self.parent_of(url).filter(|_| is_no_connection);
         let host = (About::Host, parent.unwrap_or_else(|| host_of(url)));
         if let Some(since) = self.0.records.failed(&host, fault, url) {
@@ -130,7 +130,7 @@ impl Upstreams {
         }
     }
 
-    /// Everything that has to answer for this URL: the parent proxy, if it goes through it, and its server.
+    /// Returns the record names of the parent proxy, if one is used, and of the URL's server.
     fn way_to(&self, url: &Url) -> impl Iterator<Item = Name> {
         self.parent_of(url).into_iter().chain([host_of(url)]).map(|host| (About::Host, host))
     }
@@ -146,12 +146,13 @@ pub(super) fn is_busy(status: StatusCode) -> bool {
     matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
 }
 
-/// `host:port`.
+/// Returns the URL's `host:port`.
 pub(super) fn host_of(url: &Url) -> String {
     parent::authority(url.host(), url.port())
 }
 
-/// How long a `Retry-After` says (RFC 9110 section 10.2.3): seconds, or a date, which is one of the server's clock. At most `longest`.
+/// Parses `Retry-After` (RFC 9110 section 10.2.3), capped at `longest`. A date is interpreted relative to the
+/// response's `Date` header, so that clock skew does not matter.
 pub(super) fn retry_after(fields: &HeaderMap, now: Timestamp, longest: Duration) -> Option<Duration> {
     let value = fields.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match value.parse::<u64>() {

@@ -1,5 +1,6 @@
-//! How many connections a host gets from this node at once. Real mirrors refuse an address that opens more than a few dozen, so whoever comes
-//! when all are in use waits for a turn; metadata goes before packages, for a client waits with all of its work until it has that.
+//! Limits concurrent connections per host, because real mirrors block addresses that open more than a few dozen.
+//! Further requests wait for a free connection. Metadata has priority over packages, because a client cannot do
+//! anything until it has the metadata.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,18 +15,19 @@ use crate::content::Url;
 use crate::family::{Class, classify};
 use crate::fault::{Cause, Fault};
 
-/// Connections to one host, some of which packages leave to metadata.
+/// Normal connection limit per host. Packages can use only `PACKAGES_MAX`, which reserves the rest for metadata.
 const USUAL_MAX: usize = 24;
 const PACKAGES_MAX: usize = 20;
 
-/// With those for requests that have waited for long: all the others may be slow, or hang.
+/// Hard limit per host. The extra connections go to requests that have waited for `LONG`, in case all others are slow
+/// or hung.
 pub(super) const CONNECTIONS_MAX: usize = 32;
 const LONG: Duration = Duration::from_secs(3);
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Metadata, or the head of an answer alone.
+    /// A metadata request or a HEAD request.
     Metadata,
     /// A package, or anything else that may be large.
     Package,
@@ -38,7 +40,7 @@ impl Purpose {
     }
 }
 
-/// Hosts with connections in use.
+/// The connection limits of the hosts that are currently in use.
 #[derive(Default)]
 pub(super) struct HostLimit(Mutex<HashMap<String, Arc<HostPermits>>>);
 
@@ -55,10 +57,10 @@ pub(super) struct ConnectionPermit {
 }
 
 impl HostLimit {
-    /// Waits for a connection that is free, for as long as `patience` lasts.
+    /// Waits up to `patience` for a connection permit.
     ///
     /// # Errors
-    /// `Limit`, when none has become free in that time.
+    /// Fails with `Limit` if no connection becomes free in time.
     pub(super) async fn enter(
         &self,
         host: String,
@@ -96,7 +98,7 @@ impl HostLimit {
         }
     }
 
-    /// Nothing is kept of a host that is not in use.
+    /// Returns the host's limits, and drops the state of hosts that are no longer in use.
     fn limits(&self, host: &str) -> Arc<HostPermits> {
         let mut hosts = self.0.lock();
         hosts.retain(|_, limits| Arc::strong_count(limits) > 1);
@@ -125,7 +127,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(30);
 
-    /// As many as get a place at once, and the first that has to wait.
+    /// Takes all immediately available permits. Returns them with the first request that has to wait.
     fn fill(
         limit: &Arc<HostLimit>,
         purpose: Purpose,
@@ -179,7 +181,7 @@ mod tests {
         let limit = Arc::new(HostLimit::default());
         let (mut packages, gone) = fill(&limit, Purpose::Package);
         let (_, mut stays) = fill(&limit, Purpose::Package);
-        // The place has been handed over, and is never looked at.
+        // The freed permit goes to a waiter that is dropped without being polled.
         packages.pop();
         drop(gone);
         assert!(stays.as_mut().now_or_never().is_some());

@@ -1,9 +1,9 @@
-//! The way out: one HTTP/1.1 client for everything that leaves the site. It is told what to ask and where; it does not
-//! choose when.
+//! The HTTP/1.1 client for all requests that leave the site. Callers decide what to request, and when.
 //!
-//! [`Upstreams::send`] is one exchange: `connect` makes a stream to a permitted address, `exchange` sends the request and
-//! waits for the head, `expectation` judges whether it fits, `body` is what follows. [`Upstreams::fetch`] follows redirects. `records`
-//! has the reason why a server is left alone, `health` the rules for it.
+//! [`Upstreams::send`] performs one exchange: `connect` opens a stream to a permitted address, `exchange` sends the
+//! request and waits for the response headers, `expectation` validates them, and `body` streams the content.
+//! [`Upstreams::fetch`] also follows redirects. `records` stores why a server is avoided, and `health` contains the
+//! rules for avoiding it.
 
 mod attempt;
 mod blocked;
@@ -58,28 +58,29 @@ use registries::Tokens;
 use resolve::HostResolver;
 use tls::Tls;
 
-/// Bytes read from upstream at once, if nothing limits them: large pieces cost the least.
+/// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const READ_MAX: usize = 1024 * 1024;
 
-/// An address that has said nothing for so long is not the only one that is asked, and a host that nobody has reached counts as down.
+/// After this long without a response, another address is tried. After this long without a connection, the host counts
+/// as down.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// A connection to a host that is remembered as unreachable is not waited for longer. A name server that is silent takes 5 s of it.
+/// Connect timeout for a host that is recorded as unreachable. An unresponsive name server can use 5 seconds of it.
 const DOWN_PATIENCE: Duration = Duration::from_secs(15);
 
-/// How long to wait for what.
+/// The timeouts of an upstream request.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// For a connection with all that belongs to it: the name's address, TLS, a tunnel through the parent.
+    /// Timeout for connecting, including name resolution, TLS and any tunnel through the parent proxy.
     pub connect: Duration,
-    /// From the request (while it has a body: from its last movement) to the head of its answer.
+    /// Timeout for the response headers, extended while the request body is still being sent.
     pub head: Duration,
-    /// Between two pieces of the body.
+    /// Maximum time between two pieces of the response body.
     pub stall: Duration,
 }
 
 impl Patience {
-    /// dnf and apt wait for so long for the first byte, and for each next one.
+    /// The timeouts that dnf and apt use for the first byte and between later bytes.
     pub const OF_CLIENTS: Self =
         Self { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
 }
@@ -88,36 +89,36 @@ impl Patience {
 pub struct Request {
     pub method: Method,
     pub url: Url,
-    /// End-to-end fields; `Host` is made from the URL.
+    /// End-to-end headers. `Host` is derived from the URL.
     pub fields: HeaderMap,
     pub body: Option<OutBody>,
     pub patience: Patience,
 }
 
 impl Request {
-    /// One without a body, of a package manager's patience.
+    /// Creates a request with no body and the same timeouts as a package manager.
     pub fn new(method: Method, url: Url, fields: HeaderMap) -> Self {
         Self { method, url, fields, body: None, patience: Patience::OF_CLIENTS }
     }
 
-    /// The same, to be sent once more; a body cannot be.
+    /// Copies the request for another attempt. The body cannot be replayed and is omitted.
     fn again(&self) -> Self {
         let (method, url, fields) = (self.method.clone(), self.url.clone(), self.fields.clone());
         Self { method, url, fields, body: None, patience: self.patience }
     }
 }
 
-/// An answer from upstream: the head, and the body as it comes.
+/// An upstream response with a streaming body.
 pub struct Answer {
     pub status: StatusCode,
     pub fields: HeaderMap,
     pub body: AnswerBody,
-    /// The URL that has answered in the end, after redirects.
+    /// The final URL, after redirects.
     pub url: Url,
     pub via: Hop,
 }
 
-/// The client. Cheap to clone.
+/// The upstream HTTP client. Cheap to clone.
 #[derive(Clone)]
 pub struct Upstreams(Arc<Inner>);
 
@@ -128,7 +129,7 @@ struct Inner {
     records: Arc<Records>,
     tokens: Tokens,
     limiter: Arc<Limiter>,
-    /// See [`READ_MAX`]; less with a rate limit, so that bytes come evenly.
+    /// Maximum read size: [`READ_MAX`], or less under a rate limit so that data arrives evenly.
     read_max: usize,
     clock: Clock,
 }
@@ -154,19 +155,19 @@ impl Upstreams {
         }))
     }
 
-    /// The addresses of a host; none if this machine finds none.
+    /// Resolves a host name. Returns an empty list if resolution fails.
     pub async fn addresses(&self, host: &str) -> Vec<IpAddr> {
         self.0.connector.resolver.resolve(host).await.unwrap_or_default()
     }
 
-    /// The limit on what comes from upstream is shared among so many nodes, this one among them. Says whether it uses it now; never
-    /// where there is no limit.
+    /// Divides the upstream rate limit among `nodes` nodes, including this one. Returns whether this node is currently
+    /// using its share, which is always false if there is no limit.
     pub fn share(&self, nodes: usize) -> bool {
         self.0.limiter.share(nodes);
         self.0.limiter.is_in_use(tokio::time::Instant::now())
     }
 
-    /// Closes connections that have been idle for long, for as long as it is polled.
+    /// Periodically closes connections that have been idle for too long. Never returns.
     pub async fn close_idle(self) {
         let mut tick = tokio::time::interval(Duration::from_secs(1));
         loop {
@@ -175,26 +176,26 @@ impl Upstreams {
         }
     }
 
-    /// Reads the CA certificates before they are needed.
+    /// Loads the CA certificates in advance. Only HTTPS needs them.
     ///
     /// # Errors
-    /// Says why there are none and what to do. Only https needs them.
+    /// If none can be loaded, returns a message with the cause and the remedy.
     pub async fn load_roots(&self) -> Result<(), String> {
         self.0.connector.tls.config().await.map(drop)
     }
 
-    /// One exchange; redirects are answers like any other. No stricter than HTTP with what passes through.
+    /// Sends one request without following redirects. Any response that is valid HTTP is passed through.
     ///
-    /// A page that any client may ask for says little of its host: a slow or busy page leaves the host in good repute, only one
-    /// that cannot be connected to is remembered.
+    /// Clients can request arbitrary pages, so a slow or busy page does not count against its host. Only connection
+    /// failures are recorded.
     ///
     /// # Errors
-    /// Any reason why there is no head of an answer; `Malformed` for an answer that does not fit the request.
+    /// Fails if no response headers are received, or with `Malformed` if the response does not match the request.
     pub async fn send(&self, request: Request) -> Result<Answer, Fault> {
         self.judge(request, None, false).await
     }
 
-    /// One exchange, by which its host is judged; wholly so if it is the node's own.
+    /// Sends one request and records the host's health. Timeouts and busy responses count only if `is_own` is set.
     async fn judge(&self, request: Request, permit: Option<ConnectionPermit>, is_own: bool) -> Result<Answer, Fault> {
         let (url, fields) = (request.url.clone(), request.fields.clone());
         let sent = self.exchange(request, permit).await;
@@ -208,19 +209,19 @@ impl Upstreams {
         sent
     }
 
-    /// A GET or HEAD; redirects are followed, each to a destination that is judged anew.
+    /// Sends a GET or HEAD request and follows redirects, checking each target against the destination rules.
     ///
     /// # Errors
-    /// As [`Self::send`]; `RedirectLoop`.
+    /// The same as for [`Self::send`], and `RedirectLoop`.
     pub async fn fetch(&self, request: Request) -> Result<Answer, Fault> {
         self.fetch_known(request, false).await
     }
 
-    /// As [`Self::fetch`]. Where the content is known by its digest it may come over plain HTTP, too, though its server was asked over
-    /// HTTPS; of any other the client decides whether it wants it from there.
+    /// Like [`Self::fetch`]. With `by_digest`, also follows redirects from HTTPS to plain HTTP, because the content
+    /// will be verified. Otherwise such a redirect is left to the client.
     ///
     /// # Errors
-    /// As of [`Self::fetch`].
+    /// The same as for [`Self::fetch`].
     pub async fn fetch_known(&self, mut request: Request, by_digest: bool) -> Result<Answer, Fault> {
         let target = if by_digest { redirect::named } else { redirect::target };
         if self.0.records.down(&(About::Host, host_of(&request.url))).is_some() {
@@ -231,7 +232,8 @@ impl Upstreams {
         loop {
             let answer = match (self.send_with_token(request.again()).await, redirect.take()) {
                 (Ok(answer), _) => answer,
-                // The client may go where this node must not, and trust whom it does not know.
+                // Pass the redirect to the client, which may be allowed to reach the target or may trust its
+                // certificate.
                 (Err(fault), Some(redirect)) if is_for_the_client(&fault) => return Ok(redirect),
                 // The target of a redirect is not the client's fault.
                 (Err(fault), _) if seen.len() > 1 => return Err(Fault { whose: Whose::Upstream, ..fault }),
@@ -239,7 +241,7 @@ impl Upstreams {
             };
             let location = answer.fields.get(LOCATION).filter(|_| redirect::is_redirect(answer.status));
             let host: Arc<str> = request.url.host().into();
-            // A redirect that is not followed here is handed on as upstream sent it.
+            // A redirect that the node does not follow is passed through unchanged.
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
                 return Ok(answer);
             };
@@ -255,19 +257,20 @@ impl Upstreams {
         }
     }
 
-    /// One exchange of the node's own, as soon as its host has a connection to spare.
+    /// Sends one of the node's own requests as soon as the host's connection limit allows.
     async fn send_in_turn(&self, request: Request) -> Result<Answer, Fault> {
         let purpose = Purpose::of(&request.method, &request.url);
-        // A parent counts connections to itself, whichever servers are behind them.
+        // A parent proxy limits the connections to itself, regardless of the destination.
         let host = self.parent_of(&request.url).unwrap_or_else(|| host_of(&request.url));
         let permit = self.0.host_limit.enter(host, purpose, request.patience.connect).await?;
         self.judge(request, Some(permit), true).await
     }
 
-    /// A stream for CONNECT: straight to the host, or through the parent, which is told whom the request has passed through.
+    /// Opens a stream for a CONNECT request, directly or through the parent proxy, which receives the loop detection
+    /// headers from `hops`.
     ///
     /// # Errors
-    /// Any reason why there is no connection within `patience`.
+    /// Fails if no connection is established within `patience`.
     pub async fn tunnel(
         &self,
         host: &str,
@@ -280,7 +283,8 @@ impl Upstreams {
     }
 }
 
-/// Does it only say that this node will not go there itself?
+/// Returns whether the fault is specific to this node's destination rules or TLS, so that the client might still
+/// succeed.
 fn is_for_the_client(fault: &Fault) -> bool {
     matches!(fault.cause, Cause::DestinationForbidden { .. } | Cause::Tls { .. })
 }

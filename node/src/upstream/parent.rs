@@ -1,5 +1,5 @@
-//! The parent proxy: the only way out, never round it but for `no_proxy`. Plain HTTP goes to it in absolute form, all
-//! else through CONNECT (RFC 9110 section 9.3.6).
+//! The parent proxy, which carries all upstream traffic except to `no_proxy` hosts. Plain HTTP requests are sent in
+//! absolute form, and everything else uses CONNECT (RFC 9110 section 9.3.6).
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -17,10 +17,10 @@ use super::connect::Deadline;
 use crate::config::{HostPort, ParentProxy};
 use crate::fault::{Cause, Fault, Retry};
 
-/// Longest head of an answer to CONNECT.
+/// Maximum size of the headers in a response to CONNECT, in bytes.
 const HEAD_MAX: usize = 8 * 1024;
 
-/// `host:port`, with brackets round an IPv6 address.
+/// Formats `host:port`, with brackets around an IPv6 address.
 pub(super) fn authority(host: &str, port: u16) -> String {
     match host.contains(':') {
         true => format!("[{host}]:{port}"),
@@ -28,22 +28,23 @@ pub(super) fn authority(host: &str, port: u16) -> String {
     }
 }
 
-/// The parent failed, in words.
+/// Creates a fault that is attributed to the parent proxy.
 pub(super) fn fault(parent: &ParentProxy, detail: String) -> Fault {
     Fault::new(Cause::Parent { proxy: authority(&parent.host, parent.port).into(), detail: detail.into() })
 }
 
-/// Its rules forbid something to this machine, perhaps only for as long as that has so many connections.
+/// Creates a fault for a denial by the proxy's access rules. It is retryable, because the cause may be a connection
+/// limit.
 fn forbidden(parent: &ParentProxy, detail: String) -> Fault {
     Fault { retry: Retry::SameSource, ..fault(parent, detail) }
 }
 
-/// The parent as messages name it.
+/// Returns the description of the parent proxy for use in messages.
 pub(super) fn name(parent: &ParentProxy) -> String {
     format!("the parent proxy {} (`[upstream] proxy`)", authority(&parent.host, parent.port))
 }
 
-/// Says of a failed connection that it was the one to a proxy, for which no client has asked.
+/// Rewrites a connection fault to name the proxy, whose bare address would mean nothing to the client.
 pub(super) fn unreached(name: &str, fault: Fault) -> Fault {
     let cause = match fault.cause {
         Cause::Refused { .. } => Cause::Refused { address: name.into() },
@@ -55,16 +56,16 @@ pub(super) fn unreached(name: &str, fault: Fault) -> Fault {
 }
 
 impl Upstreams {
-    /// Asks a parent whether it serves this node.
+    /// Checks that the parent proxy accepts requests from this node.
     ///
     /// # Errors
-    /// Says why it does not.
+    /// Fails if the proxy is unreachable or rejects the node.
     pub async fn ask_parent(&self, parent: &ParentProxy, patience: Duration) -> Result<(), Fault> {
-        // Its own name it can resolve, whatever becomes of others.
+        // Request the proxy's own name, which it can resolve even if other DNS lookups fail.
         self.ask_parent_about(parent, &authority(&parent.host, parent.port), patience).await
     }
 
-    /// The same, with a server that it may have to permit.
+    /// Like `ask_parent`, but requests `server`, since the proxy may allow only certain destinations.
     pub(super) async fn ask_parent_about(
         &self,
         parent: &ParentProxy,
@@ -84,17 +85,17 @@ impl Upstreams {
         judge(parent, &head[..read])
     }
 
-    /// A stream to the central proxy, which a client speaks to. `name` is what messages call it.
+    /// Connects to the central proxy on behalf of a client. Messages refer to the proxy as `name`.
     ///
     /// # Errors
-    /// Any reason why there is no connection within `patience`.
+    /// Fails if no connection is established within `patience`.
     pub async fn dial_central(&self, proxy: &HostPort, name: &str, patience: Duration) -> Result<TcpStream, Fault> {
         let dialled = self.0.connector.dial_proxy(&proxy.host, proxy.port, Deadline::after(patience)).await;
         dialled.map_err(|fault| unreached(name, fault))
     }
 }
 
-/// A request for which a parent has to ask nobody, and by whose answer it says whether it serves this node.
+/// Builds a probe request that the proxy can handle without contacting any server.
 fn question(parent: &ParentProxy, server: &str) -> String {
     let credentials = credentials_line(parent);
     format!(
@@ -103,7 +104,7 @@ fn question(parent: &ParentProxy, server: &str) -> String {
     )
 }
 
-/// Reads the head of its answer; says why the parent does not serve this node.
+/// Interprets the response to the probe, and fails with the reason if the proxy rejects this node.
 fn judge(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
     let why = match status_of(head) {
         Some(403) => {
@@ -119,11 +120,11 @@ fn judge(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
     Err(fault(parent, why))
 }
 
-/// Asks the parent for a tunnel over a fresh stream to it; the caller bounds the time. Of `fields` the parent is told those that say
-/// whom the request has passed through: tunnels can go in a circle like everything else.
+/// Requests a tunnel on a new connection to the parent proxy. The caller must apply a timeout. `Via` and `CDN-Loop` are
+/// forwarded from `fields`, because tunnels can form loops too.
 ///
 /// # Errors
-/// `Parent` with what it said.
+/// Fails with `Parent` if the proxy refuses, or with `Truncated` if it closes the connection.
 pub(super) async fn open_tunnel<S>(
     parent: &ParentProxy,
     stream: &mut S,
@@ -160,7 +161,7 @@ where
     }
 }
 
-/// Explains a 407: the login that the parent wants, by its `Proxy-Authenticate` fields, and the one that the node has.
+/// Explains a 407 response by comparing the proxy's `Proxy-Authenticate` challenges with the configured credentials.
 pub(super) fn lacks<'a>(parent: &ParentProxy, challenges: impl IntoIterator<Item = &'a [u8]>) -> String {
     let schemes = challenges.into_iter().flat_map(|challenge| challenge.split(|byte| *byte == b' ').next());
     let schemes: Vec<String> = schemes.map(|scheme| String::from_utf8_lossy(scheme).into_owned()).collect();
@@ -171,7 +172,7 @@ pub(super) fn lacks<'a>(parent: &ParentProxy, challenges: impl IntoIterator<Item
              accept this machine without authentication",
             schemes.join(" or ")
         ),
-        // No URL: messages lose the user and password of each.
+        // Do not show an example URL, because credentials in URLs are redacted from messages.
         None => {
             "the proxy requires authentication (407). Add `USER:PASSWORD@` before the host in `[upstream] proxy`".into()
         }
@@ -179,7 +180,7 @@ pub(super) fn lacks<'a>(parent: &ParentProxy, challenges: impl IntoIterator<Item
     }
 }
 
-/// The `Proxy-Authenticate` fields of a head.
+/// Returns the `Proxy-Authenticate` values in raw response headers.
 fn challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
     const NAME: &[u8] = b"proxy-authenticate:";
     let lines = head.split(|byte| *byte == b'\n');
@@ -188,7 +189,7 @@ fn challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
         .map(|line| line[NAME.len()..].trim_ascii())
 }
 
-/// The proxy that is named is the node itself.
+/// Creates the fault for a configured proxy address that belongs to this node.
 pub(super) fn itself(host: &str, port: u16) -> Fault {
     let detail =
         "the address belongs to this node itself. Specify a proxy that has internet access, or remove the setting"
@@ -196,13 +197,13 @@ pub(super) fn itself(host: &str, port: u16) -> Fault {
     Fault::new(Cause::Parent { proxy: authority(host, port).into(), detail })
 }
 
-/// All lines of a field, as they are sent.
+/// Formats all values of a header as HTTP header lines.
 fn lines(fields: &HeaderMap, name: &str) -> String {
     let values = fields.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.map(|value| format!("{name}: {value}\r\n")).collect()
 }
 
-/// Byte by byte, so that nothing is read of what comes through the tunnel.
+/// Reads the response headers one byte at a time, so that no tunnel data is consumed.
 async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Vec<u8>> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -221,7 +222,7 @@ fn status_of(head: &[u8]) -> Option<u16> {
     words.next().filter(|status| status.len() == 3)?.parse().ok()
 }
 
-/// The line of a request with the credentials for a parent, if it wants any.
+/// Returns the `Proxy-Authorization` header line, or an empty string if no credentials are configured.
 fn credentials_line(parent: &ParentProxy) -> String {
     authorization(parent).map(|value| format!("Proxy-Authorization: {value}\r\n")).unwrap_or_default()
 }
@@ -231,8 +232,8 @@ pub(super) fn authorization(parent: &ParentProxy) -> Option<String> {
     parent.credentials.as_ref().map(|secret| format!("Basic {}", BASE64.encode(secret.0.as_bytes())))
 }
 
-/// Is a host reached without the parent? `no_proxy` holds names (which mean their sub-domains too, with or without a
-/// leading `.` or `*.`), addresses, CIDRs and `*`.
+/// Returns whether requests for `host` bypass the parent proxy. `no_proxy` contains addresses, CIDR ranges, `*` and
+/// domain names. A domain also matches its subdomains, with or without a leading `.` or `*.`.
 pub(super) fn bypasses(no_proxy: &[String], host: &str) -> bool {
     no_proxy.iter().map(|entry| entry.trim().to_ascii_lowercase()).any(|entry| {
         let name = entry.trim_start_matches('*').trim_start_matches('.');

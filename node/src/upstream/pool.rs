@@ -1,5 +1,5 @@
-//! Connections kept open for the next request. A connection is driven by whoever uses it; an idle one is not driven at all
-//! and is looked at when it is taken again.
+//! The pool of keep-alive connections. A connection is polled only by the request that uses it, so an idle connection
+//! is checked when it is taken from the pool.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,21 +17,22 @@ use crate::os::clock::{Clock, Timestamp};
 
 const IDLE_TIME: Duration = Duration::from_secs(15);
 const IDLE_MAX: usize = 256;
-/// As many as a host may have: one that is closed early has to be opened again.
+/// Matches the per-host limit, because a connection that is closed early would only have to be reopened.
 const IDLE_PER_ROUTE_MAX: usize = CONNECTIONS_MAX;
 
-/// Which requests may share a connection: the same scheme, host and port, or the same parent.
+/// Identifies the requests that can share a connection: those with the same scheme, host and port, or the same parent
+/// proxy.
 pub(super) type Route = String;
 
 /// One HTTP/1.1 connection.
 pub(super) struct HttpConnection {
     pub(super) sender: SendRequest<OutBody>,
-    /// hyper's end of it; gone when the connection has ended.
+    /// The hyper future that performs the I/O, or `None` once the connection has ended.
     driver: Option<Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>>,
-    /// The bytes that have arrived on it so far.
+    /// Counts the bytes received on this connection.
     pub(super) received: ReadBytes,
     pub(super) hop: Hop,
-    /// While it is in use, where its host has so many only.
+    /// The per-host permit, held while a request that is subject to the limit uses the connection.
     pub(super) permit: Option<ConnectionPermit>,
 }
 
@@ -45,10 +46,10 @@ impl HttpConnection {
         Self { sender, driver: Some(Box::pin(driver)), received, hop, permit: None }
     }
 
-    /// Moves bytes; ready when the connection has ended.
+    /// Performs pending I/O. Returns `Ready` when the connection has ended.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(driver) = &mut self.driver else { return Poll::Ready(()) };
-        // Errors reach whoever waits for the answer or reads its body.
+        // Errors are reported through the response future or the body.
         let ended = driver.as_mut().poll(cx).map(drop);
         if ended.is_ready() {
             self.driver = None;
@@ -65,14 +66,15 @@ impl HttpConnection {
         .await
     }
 
-    /// Is it open and between two messages, as far as can be seen?
+    /// Returns whether the connection appears to be open and ready for another request.
     fn is_idle(&mut self) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         self.poll(&mut cx).is_pending() && self.sender.is_ready()
     }
 }
 
-/// See the module head. Idle times are told by the node's clock, so that a connection does not outlast the sleep of this machine.
+/// The idle connections. Idle time is measured with the node's clock, so that connections also expire while the machine
+/// is suspended.
 pub(super) struct Pool {
     idle: Mutex<Vec<Idle>>,
     clock: Clock,
@@ -89,7 +91,7 @@ impl Pool {
         Self { idle: Mutex::default(), clock }
     }
 
-    /// A connection that is still open, the one used last first.
+    /// Takes the most recently used open connection for a route.
     pub(super) fn take(&self, route: &Route) -> Option<HttpConnection> {
         self.sweep();
         let mut all = self.idle.lock();
@@ -102,9 +104,9 @@ impl Pool {
         None
     }
 
-    /// Keeps a connection whose answer has been read to its end, if there is room and it can be used again.
+    /// Keeps a connection after its response has been fully read, if it is reusable and the pool is not full.
     pub(super) fn put(&self, route: &Route, mut connection: HttpConnection) {
-        // Given up when the connection is there for whoever comes next.
+        // Release the permit only after pooling the connection, so that the next request can reuse it.
         let _permit = connection.permit.take();
         if !connection.is_idle() {
             return;
@@ -120,7 +122,7 @@ impl Pool {
         self.idle.lock().clear();
     }
 
-    /// Closes what has been idle for long.
+    /// Closes connections that have been idle for `IDLE_TIME`.
     pub(super) fn sweep(&self) {
         let now = self.clock.now();
         self.idle.lock().retain(|idle| now.since(idle.since) < IDLE_TIME);

@@ -1,5 +1,5 @@
-//! Records of how servers have behaved, kept for a while: each has a name, a reason and an expiry. The name is the narrowest thing that failed, so
-//! that nothing else is blamed for it: an address before its host, a port before the name, a path before the server.
+//! Expiring records of server behaviour. Each record applies to the narrowest thing that failed, so that nothing else
+//! is affected: an address rather than its host, a port rather than the whole host, a path rather than the server.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,37 +10,37 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 
-/// The record that expires first makes room for a new one.
+/// Maximum number of records. When the table is full, the record that expires first is evicted.
 const RECORDS_MAX: usize = 2048;
 
-/// The time that a record lasts, where the server does not name one.
+/// Lifetime of a record, unless the server specifies one.
 pub(super) const USUAL: Duration = Duration::from_secs(600);
 
-/// A name says of a thing which kind it is, and how messages call it.
+/// The key of a record: the kind of subject, and its name as shown in messages.
 pub(super) type Name = (About, String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum About {
-    /// A server (`host:port`) or the parent proxy: does it answer?
+    /// The reachability of a server (`host:port`) or the parent proxy.
     Host,
-    /// An address of a host that is silent: the others are tried first.
+    /// An unresponsive address of a host. Other addresses are tried first.
     Address,
-    /// A URL that is to be left alone for a while (429 or 503 with `Retry-After`).
+    /// A URL that is temporarily avoided after a 429 or 503 response with `Retry-After`.
     Url,
-    /// A registry of container images that has had enough of this site's requests for manifests.
+    /// A container registry that is rate-limiting this site's manifest requests.
     Registry,
-    /// The bytes of a server, which are not what the repository's metadata names: others are asked first. It answers, so that it is not down;
-    /// what only it has still comes from it.
+    /// A server whose content did not match the repository metadata. Other servers are tried first, but it is not
+    /// considered down and is still used for files that only it has.
     Content,
-    /// A server of whose packages a proxy has sent a page.
+    /// A server whose packages a proxy has replaced with a block page.
     Page,
 }
 
 #[derive(Debug, Clone)]
 pub(super) enum ServerState {
-    /// It answers: nobody needs to ask whether it does.
+    /// The server responded recently, so it does not need to be probed.
     Answers,
-    /// It takes connections and has not answered a request for this since it last answered at all: perhaps that is slow alone.
+    /// The server accepts connections, but a request for this URL timed out. Possibly only that URL is slow.
     Silent(Url),
     Fault(Fault),
 }
@@ -52,7 +52,7 @@ pub(super) struct ServerRecord {
     pub(super) until: Timestamp,
 }
 
-/// An expired record says nothing any more, except how a host that nobody has asked for since ended: see [`Records::was_down`].
+/// The table of server records. Expired records are ignored, except by [`Records::was_down`].
 pub(super) struct Records {
     table: Mutex<HashMap<Name, ServerRecord>>,
     clock: Clock,
@@ -67,7 +67,7 @@ impl Records {
         self.table.lock().get(name).filter(|record| self.clock.now() < record.until).cloned()
     }
 
-    /// The fault on record.
+    /// Returns the recorded fault, unless the record has expired.
     pub(super) fn fault(&self, name: &Name) -> Option<Fault> {
         match self.get(name)?.reason {
             ServerState::Fault(fault) => Some(fault),
@@ -83,7 +83,7 @@ impl Records {
         self.table.lock().remove(name);
     }
 
-    /// Why a host is not worth trying now. Its record lasts for as long as somebody wants to know.
+    /// Returns the fault if the host is down. Each call extends the record's lifetime, which keeps the probes running.
     pub(super) fn down(&self, host: &Name) -> Option<Fault> {
         let now = self.clock.now();
         match self.table.lock().get_mut(host)? {
@@ -95,18 +95,18 @@ impl Records {
         }
     }
 
-    /// Has a host been down all the time since then?
+    /// Returns whether the host has been down continuously since `since`.
     pub(super) fn is_down_since(&self, host: &Name, since: Timestamp) -> bool {
         self.get(host).is_some_and(|record| record.since == since && matches!(record.reason, ServerState::Fault(_)))
     }
 
-    /// Did a host give no answer the last time, however long ago?
+    /// Returns whether the last record for the host is a failure, even if it has expired.
     pub(super) fn was_down(&self, host: &Name) -> bool {
         matches!(self.table.lock().get(host), Some(ServerRecord { reason: ServerState::Fault(_), .. }))
     }
 
-    /// A request for `url` got no answer from a host. Returns the time if the host is down from now on: one that takes connections and is silent is
-    /// down when it has not answered something else, either, and nothing in between.
+    /// Records that a request for `url` failed. Returns the current time if this failure marks the host as down. A
+    /// response timeout does so only after two different URLs have timed out with no response in between.
     pub(super) fn failed(&self, host: &Name, fault: &Fault, url: &Url) -> Option<Timestamp> {
         let now = self.clock.now();
         let is_silent = matches!(fault.cause, Cause::NoAnswer { .. });
@@ -125,7 +125,7 @@ impl Records {
         since
     }
 
-    /// Lists all that is left alone or asked last, with the reason.
+    /// Lists all unexpired faults, sorted by name.
     pub(super) fn faults(&self) -> Vec<(String, Fault)> {
         let now = self.clock.now();
         let line = |(name, record): (&Name, &ServerRecord)| match &record.reason {
@@ -162,7 +162,7 @@ mod tests {
         Fault::new(Cause::Refused { address: "a:80".into() })
     }
 
-    /// Records, and a clock to be advanced.
+    /// Returns an empty table and its manual clock.
     fn records() -> (Records, Clock) {
         let clock = Clock::manual(Timestamp(0));
         (Records::new(clock.clone()), clock)

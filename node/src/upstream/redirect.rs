@@ -1,41 +1,43 @@
-//! Targets of redirects: `Location` resolved against the URL that was asked (RFC 3986 section 5.2). Nothing is percent-decoded, and
-//! dot segments go only where the RFC resolves them.
+//! Resolves a redirect's `Location` against the request URL (RFC 3986 section 5.2). Nothing is percent-decoded, and dot
+//! segments are removed only from relative references.
 
 use std::fmt::Write;
 
 use super::Answer;
 use crate::content::Url;
 
-/// Redirects that are followed within one fetch.
+/// Maximum number of redirects followed in one fetch.
 pub(super) const REDIRECTS_MAX: usize = 10;
 
-/// Longest body of a redirect that is read to keep the connection.
+/// Maximum size of a redirect body that is read so that the connection can be reused.
 const BODY_MAX: u64 = 16 * 1024;
 
-/// Is it a status whose `Location` is to be followed with the same method?
+/// Returns whether the status is a redirect that the node follows.
 pub(super) fn is_redirect(status: http::StatusCode) -> bool {
     matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308)
 }
 
-/// Do both URLs lead to the same server, so that everything said to one may be said to the other?
+/// Returns whether both URLs have the same origin, so that credentials for one can be sent to the other.
 pub fn same_server(a: &Url, b: &Url) -> bool {
     a.is_https() == b.is_https() && a.authority() == b.authority()
 }
 
-/// Reads the body of a redirect, so that its connection can be used again. The whole answer, if it may still be handed on.
+/// Buffers a redirect's body so that its connection can be reused. Returns the response for possible forwarding, or
+/// `None` if the body is too long, of unknown length or unreadable.
 pub(super) async fn read(mut answer: Answer) -> Option<Answer> {
     answer.body.length().filter(|length| *length <= BODY_MAX)?;
     answer.body.read_ahead().await.ok()?;
     Some(answer)
 }
 
-/// The target of a redirect that anybody may follow. The others are for the client: those that lead from HTTPS to plain HTTP, or to what is
-/// no URL of either.
+/// Returns the redirect target if it is safe to follow. Downgrades from HTTPS to HTTP and other URL schemes are left to
+/// the client.
 pub(super) fn target(asked: &Url, location: &[u8]) -> Option<Url> {
     named(asked, location).filter(|target| target.is_https() || !asked.is_https())
 }
 
-/// Reads a `Location`; an empty one names nothing, as for curl. Characters that a URL cannot have are encoded as browsers and curl do.
+/// Resolves a `Location` header. Like curl, it ignores an empty value and percent-encodes spaces, control characters
+/// and non-ASCII bytes.
 pub(super) fn named(asked: &Url, location: &[u8]) -> Option<Url> {
     if location.trim_ascii().is_empty() {
         return None;
@@ -50,7 +52,7 @@ pub(super) fn named(asked: &Url, location: &[u8]) -> Option<Url> {
     resolve(asked, &reference)
 }
 
-/// A reference relative to the URL under which it stands.
+/// Resolves a URL reference against `base`.
 pub fn resolve(base: &Url, reference: &str) -> Option<Url> {
     let reference = reference.split('#').next().unwrap_or_default();
     if has_scheme(reference) {
@@ -78,7 +80,7 @@ pub fn resolve(base: &Url, reference: &str) -> Option<Url> {
     base.with_path_and_query(&(path + &query)).ok()
 }
 
-/// RFC 3986 section 3.1: a letter, then letters, digits, `+`, `-` and `.`, then a colon.
+/// Returns whether the reference starts with a scheme (RFC 3986 section 3.1).
 fn has_scheme(reference: &str) -> bool {
     reference.split_once(':').is_some_and(|(scheme, _)| {
         scheme.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -86,7 +88,7 @@ fn has_scheme(reference: &str) -> bool {
     })
 }
 
-/// RFC 3986 section 5.2.4 for a path that begins with a slash.
+/// Removes dot segments from an absolute path (RFC 3986 section 5.2.4).
 fn without_dot_segments(path: &str) -> String {
     let mut kept: Vec<&str> = Vec::new();
     let mut segments = path.split('/').skip(1).peekable();

@@ -1,9 +1,11 @@
-//! Registries of container images want a token even for what everybody may have. The node gets one as anybody can, without an account, keeps it
-//! until it expires, and shows it to that registry alone: where a blob is redirected to it is not sent.
+//! Authentication and rate limits for container registries. Registries require a token even for public images. The node
+//! obtains an anonymous token, caches it until it expires, and sends it only to that registry, never to the target of a
+//! blob redirect.
 //!
-//! They count who gets a manifest by its address, which all nodes share, and answer 429 when that was too often. Until the time that they name is
-//! over no node of the site asks them for another one. Some registries limit requests for less than a second and name
-//! no time, so such a request is retried once, and the pause grows only while the 429 responses continue.
+//! Registries count manifest requests per IP address, which all nodes share, and respond with 429 above their limit. No
+//! node of the site then requests another manifest until the `Retry-After` time has passed. Some registries limit
+//! requests for less than a second and give no time, so such a request is retried once, and the pause grows only while
+//! the 429 responses continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +37,10 @@ const TOKEN_BYTES_MIN: u64 = 4096;
 /// Timeout for obtaining a token, including its body. It is shorter than the 30 seconds after which clients give up.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Longest answer of a token server that is read, in bytes.
+/// Maximum size of a token response, in bytes.
 const ANSWER_MAX: usize = 256 * 1024;
 
-/// A token lives so long where its server does not say how long.
+/// Lifetime of a token whose response has no `expires_in`.
 const LIFETIME: Duration = Duration::from_secs(60);
 
 /// Delay before a request is retried after a 429 that names no longer time.
@@ -47,16 +49,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Longest pause after repeated 429 responses that name no time.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Longest time that is believed: the largest of them counts in such steps.
+/// Maximum `Retry-After` delay that is honoured. It equals the rate limit window of the largest registry.
 const LIMITED_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// All forms of manifests. A registry may deny, or convert, one in a form that it is not told of.
+/// The `Accept` header for manifests. A registry can refuse or convert a manifest whose media type is not listed.
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json, */*;q=0.5";
 
-/// See the module head.
+/// Cached token servers, anonymous tokens and backoff state for container registries.
 pub(super) struct Tokens {
-    /// Of registries that have wanted one.
+    /// The token server of each registry that has required a token.
     servers: Cache<String, Arc<TokenServer>>,
     tokens: Cache<Scope, Arc<RegistryToken>, TokenBytes>,
     /// The last pause of each registry that has responded only with 429 since then.
@@ -84,16 +86,16 @@ struct RegistryToken {
     expires: Timestamp,
 }
 
-/// The server of a registry's tokens.
+/// A registry's token endpoint, taken from its `WWW-Authenticate` challenge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TokenServer {
     realm: Url,
     service: Option<String>,
-    /// The server's URL, if the registry has one for all repositories.
+    /// A fixed scope, if the registry uses the same one for all repositories.
     scope: Option<String>,
 }
 
-/// As a token server writes it.
+/// The JSON response of a token server.
 #[derive(Deserialize)]
 struct Given {
     token: Option<String>,
@@ -118,7 +120,8 @@ impl Tokens {
 }
 
 impl Upstreams {
-    /// One exchange of the node's own, with the token that a registry wants. A 401 that comes back says that nobody gets this without an account.
+    /// Sends one of the node's own requests, adding an anonymous token if a registry requires one. A returned 401 means
+    /// that the content requires an account.
     pub(super) async fn send_with_token(&self, mut request: Request) -> Result<Answer, Fault> {
         let Some(content) = InRegistry::at(request.url.path()).filter(|_| !request.fields.contains_key(AUTHORIZATION))
         else {
@@ -146,7 +149,7 @@ impl Upstreams {
         tokens.servers.insert(scope.registry.clone(), server.clone());
         match self.token(&scope, &server, request.patience).await? {
             Some(token) => {
-                // So that its connection can be used again.
+                // Drain the 401 response so that its connection can be reused.
                 drop(redirect::read(answer).await);
                 self.ask_registry(request, Some(&token)).await
             }
@@ -187,19 +190,20 @@ impl Upstreams {
         Ok(answer)
     }
 
-    /// For how long yet no manifest is asked for at this URL's registry.
+    /// Returns how much longer manifest requests to this URL's registry are paused.
     pub fn left_alone(&self, url: &Url) -> Duration {
         let record = self.0.records.get(&limit_of(url));
         record.map_or(Duration::ZERO, |record| record.until.since(self.0.clock.now()))
     }
 
-    /// No manifest is asked for there for so long.
+    /// Pauses manifest requests to this URL's registry for `time`.
     pub fn leave_alone(&self, url: &Url, time: Duration) {
         let fault = Fault::status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new());
         self.0.records.insert(limit_of(url), ServerState::Fault(fault), time.min(LIMITED_MAX));
     }
 
-    /// The token for a repository; `None` where nobody gets one without an account. Whoever wants the same at the same moment waits for it.
+    /// Returns a token for a repository, or `None` if anonymous access is refused. Concurrent callers share one token
+    /// request.
     async fn token(
         &self,
         scope: &Scope,
@@ -227,13 +231,13 @@ impl Upstreams {
         }
     }
 
-    /// [`Self::fetch`] asks for tokens itself.
+    /// Boxes the future to allow recursion, because [`Self::fetch`] can itself request tokens.
     fn fetch_boxed(&self, request: Request) -> BoxFuture<'_, Result<Answer, Fault>> {
         Box::pin(self.fetch(request))
     }
 }
 
-/// Returns the name that all nodes have for the registry of a URL.
+/// Returns the key by which all nodes identify the registry of a URL.
 pub fn registry(url: &Url) -> KeyHash {
     KeyHash::of(host_of(url).as_bytes())
 }
@@ -256,7 +260,7 @@ fn token(text: &[u8], now: Timestamp) -> Option<RegistryToken> {
     Some(RegistryToken { bearer, expires: now + given.expires_in.map_or(LIFETIME, Duration::from_secs) })
 }
 
-/// Reads the place of the tokens from a registry's refusal.
+/// Extracts the token server from a registry's 401 response.
 fn token_server(answer: &Answer) -> Option<TokenServer> {
     let challenges = answer.fields.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
     challenges.filter_map(|challenge| TokenServer::named_by(&answer.url, challenge)).next()
@@ -290,7 +294,7 @@ impl TokenServer {
     }
 }
 
-/// `name="value"` or `name=value`, separated by commas, which a value in quotes may have in it.
+/// Parses comma-separated `name="value"` or `name=value` parameters. Quoted values can contain commas.
 fn parameters(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
     std::iter::from_fn(move || {
         let (name, rest) = text.split_once('=')?;

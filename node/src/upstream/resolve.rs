@@ -1,5 +1,5 @@
-//! Names to addresses. The last good answer is kept for a resolver that fails: a name is resolved to dial
-//! it, and only the dialled address is checked, so an old answer can at worst fail to connect.
+//! Resolves host names, and falls back to the last successful result if the resolver fails. This is safe because the
+//! dialled address is still checked against the destination rules.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -14,25 +14,25 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 
-/// Names remembered.
+/// Maximum number of cached host names.
 const NAMES_MAX: usize = 1024;
 
-/// Addresses kept of one name.
+/// Maximum number of addresses kept per host name.
 const ADDRESSES_MAX: usize = 16;
 
-/// Look-ups at the same time: each holds a thread of the blocking pool, some for as long as the resolver is patient.
+/// Maximum number of concurrent lookups. Each occupies a blocking thread, possibly until the resolver times out.
 const LOOKUPS_MAX: usize = 32;
 
-/// For so long an answer is used without asking again: a burst of connections costs one look-up.
+/// How long a result is reused, so that a burst of connections needs only one lookup.
 const CURRENT: Duration = Duration::from_secs(10);
 
-/// How long a look-up may take when there is an older answer to fall back on.
+/// Timeout for a lookup when an older result is available as a fallback.
 const PATIENCE_WITH_FALLBACK: Duration = Duration::from_secs(1);
 
-/// All addresses of a name; blocks.
+/// A blocking function that returns all addresses of a host name.
 type System = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
 
-/// Cheap to clone.
+/// A caching DNS resolver. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct HostResolver {
     system: System,
@@ -48,7 +48,7 @@ struct Resolved {
 }
 
 impl HostResolver {
-    /// Asks the machine's own resolver.
+    /// Creates a resolver that uses the system's name resolution.
     pub(super) fn new(clock: Clock) -> Self {
         Self::with_system(Arc::new(|name| Ok((name, 0).to_socket_addrs()?.map(|a| a.ip()).collect())), clock)
     }
@@ -58,10 +58,10 @@ impl HostResolver {
         Self { system, known, lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)), clock }
     }
 
-    /// All addresses of a host, in the resolver's order.
+    /// Returns the addresses of a host, in the system resolver's order.
     ///
     /// # Errors
-    /// `NameNotFound`.
+    /// Fails with `NameNotFound` if the host cannot be resolved.
     pub(super) async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         match classify_host(host) {
             HostForm::Address(address) => return Ok(vec![address]),
@@ -78,29 +78,29 @@ impl HostResolver {
         }
     }
 
-    /// The addresses that a host had last.
+    /// Returns the cached addresses of a host, however old they are.
     pub(super) fn known(&self, host: &str) -> Vec<IpAddr> {
         self.known.get(host).map(|known| known.addresses).unwrap_or_default()
     }
 
     async fn look_up(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         let permit = self.lookups.clone().acquire_owned().await;
-        // A lookup that had to wait for a place may have waited for this very name.
+        // Another lookup may have resolved this name while this one was waiting for a permit.
         if let Some(known) = self.known.get(host).filter(|known| self.is_current(known)) {
             return Ok(known.addresses);
         }
         let (name, resolver) = (host.to_owned(), self.clone());
         let found = tasks::blocking("resolve", move || {
             let found = resolver.query_system(&name);
-            // The place is given up when the thread is free, not when nobody waits any more, and only then: the next one
-            // must find what has been remembered.
+            // Hold the permit until the thread is free, even if the caller has given up, and until the result is
+            // cached, so that the next waiter finds it.
             drop(permit);
             found
         });
         found.await.unwrap_or_else(|_| Err(Fault::internal("the DNS lookup was interrupted")))
     }
 
-    /// Blocks.
+    /// Queries the system resolver and caches the result. Blocks.
     fn query_system(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         let mut addresses = (self.system)(host).map_err(|error| not_found(host, &error.to_string()))?;
         if addresses.is_empty() {

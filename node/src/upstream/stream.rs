@@ -1,5 +1,5 @@
-//! One byte stream to a server: TCP or TLS over TCP (to the server itself or through the parent). Counts what it received, so
-//! that a dead pooled connection can be told from a server that broke off in mid-answer. Knows nothing of HTTP.
+//! A TCP or TLS stream to a server or the parent proxy. It counts received bytes, so that a dead pooled connection can
+//! be distinguished from an interrupted response.
 
 use std::fmt;
 use std::io;
@@ -12,15 +12,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-/// An answer's head and the first bytes of its body are read in pieces of at most this together: the client waits for them. What comes
-/// after is read in pieces as large as the reader takes.
+/// The first bytes of each response are read in at most this size, so that they reach the client quickly. Later reads
+/// fill the caller's whole buffer.
 const FIRST: usize = 16 * 1024;
 
-/// The bytes that have arrived so far. Cheap to clone.
+/// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReadBytes {
     all: Arc<AtomicU64>,
-    /// The end of this answer's first bytes.
+    /// The byte count up to which the current response is read in small pieces.
     first_until: Arc<AtomicU64>,
 }
 
@@ -29,24 +29,24 @@ impl ReadBytes {
         self.all.load(Ordering::Relaxed)
     }
 
-    /// Notes that the head of an answer comes next.
+    /// Marks the start of a new response.
     pub(super) fn begin_answer(&self) {
         self.first_until.store(self.bytes() + FIRST as u64, Ordering::Relaxed);
     }
 
-    /// How many of the next bytes belong to the first of an answer.
+    /// Returns how many more bytes of the current response are read in small pieces.
     fn first(&self) -> usize {
         let first = self.first_until.load(Ordering::Relaxed).saturating_sub(self.bytes());
         usize::try_from(first).unwrap_or(FIRST)
     }
 }
 
-/// See the module head.
+/// A TCP or TLS stream that counts the bytes it receives.
 #[derive(Debug)]
 pub struct Stream {
     transport: Box<dyn Transport>,
     received: ReadBytes,
-    /// Held while it is open, by those to the parent: see `crowded`.
+    /// Counts this stream as a connection to the parent proxy while it is open. See `crowded`.
     _place: Option<Arc<()>>,
 }
 

@@ -1,5 +1,5 @@
-//! TLS to upstream: rustls with ring, the platform's roots, verification never disabled. A missing CA bundle fails
-//! only what needs it.
+//! TLS for upstream connections, using rustls with ring and the platform's trust store. Verification cannot be
+//! disabled. A missing CA bundle affects only TLS connections.
 
 use std::io;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use super::stream::Stream;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 
-/// The trusted certificates, once they have been needed.
+/// The TLS client configuration, loaded on first use.
 #[derive(Debug, Default)]
 pub(super) struct Tls(Mutex<Option<Arc<ClientConfig>>>);
 
 impl Tls {
-    /// Trusts these certificates instead of the platform's, as a test needs it.
+    /// Trusts only these certificates instead of the platform's trust store.
     #[cfg(test)]
     pub(super) fn trusting(certificates: Vec<CertificateDer<'static>>) -> Self {
         Self(Mutex::new(client_config(certificates).unwrap_or_default()))
     }
 
-    /// The handshake, in which the server must prove to be `host`.
+    /// Performs the TLS handshake and verifies the server's certificate for `host`.
     ///
     /// # Errors
-    /// `Tls` with the reason.
+    /// Fails with `Tls`, which contains the reason.
     pub(super) async fn handshake(&self, host: &str, stream: Stream) -> Result<Stream, Fault> {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| fault(host, "the host name is not valid for a TLS certificate"))?;
@@ -39,16 +39,16 @@ impl Tls {
         };
         let reason = reason(&error);
         if matches!(reason, Some(Error::InvalidCertificate(_))) {
-            // The next one looks whether the operator has added this certificate or its authority.
+            // Reload the trust store next time, in case the administrator has added this certificate or its CA.
             *self.0.lock().await = None;
         }
         Err(fault(host, &explain(&error, reason)))
     }
 
-    /// Loads the roots at first use; a failure is not remembered, so that mending it needs no restart.
+    /// Loads the trust store on first use. A failure is not cached, so fixing it requires no restart.
     ///
     /// # Errors
-    /// Says why there are none and what to do.
+    /// If no certificates can be loaded, returns a message with the cause and the remedy.
     pub(super) async fn config(&self) -> Result<Arc<ClientConfig>, String> {
         let mut known = self.0.lock().await;
         if let Some(config) = &*known {
@@ -60,12 +60,12 @@ impl Tls {
     }
 }
 
-/// Returns rustls' reason, if it was rustls that failed.
+/// Returns the underlying rustls error, if there is one.
 fn reason(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Explains the fault and the remedy.
+/// Describes a TLS error and, if one is known, its remedy.
 fn explain(error: &io::Error, reason: Option<&Error>) -> String {
     use CertificateError::*;
     let advice = match reason {
@@ -97,7 +97,7 @@ fn explain(error: &io::Error, reason: Option<&Error>) -> String {
         _ => return error.to_string(),
     };
     match reason {
-        // Not `Other(OtherError(CaUsedAsEndEntity))`.
+        // Unwrap the reason, which would otherwise print as `Other(OtherError(CaUsedAsEndEntity))`.
         Some(Error::InvalidCertificate(Other(why))) => format!("invalid peer certificate: {why}; {advice}"),
         _ => format!("{error}; {advice}"),
     }
@@ -113,7 +113,7 @@ fn load() -> Result<Arc<ClientConfig>, String> {
     })
 }
 
-/// `None` if none of these certificates is usable.
+/// Builds the client configuration. Returns `None` if none of the certificates is usable.
 fn client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<ClientConfig>>, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let Some(certificates) = Certificates::trusting(trusted, provider.clone()) else { return Ok(None) };

@@ -1,8 +1,8 @@
-//! Names with several addresses, and addresses that must not be asked.
+//! Tests of hosts with several addresses, and of blocked addresses.
 
 use super::*;
 
-/// A client whose names have these addresses, the first time, the second time and so on; and how often it has asked.
+/// Returns a client whose successive DNS lookups yield `answers`, and a counter of those lookups.
 fn resolving(clock: &Clock, answers: &[&[&str]]) -> (Upstreams, Arc<AtomicUsize>) {
     resolving_and_trusting(clock, answers, Tls::default())
 }
@@ -24,7 +24,7 @@ fn resolving_and_trusting(clock: &Clock, answers: &[&[&str]], tls: Tls) -> (Upst
 async fn a_silent_address_of_several_costs_a_pause_once() {
     let origin = Origin::start(vec![vec![Say(OK)], vec![Say(OK)]]).await;
     let port = origin.address.port();
-    // It takes connections and that is all.
+    // This address accepts connections but never responds.
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
     let (client, _) = resolving(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
@@ -96,7 +96,7 @@ async fn forbidden_destinations_are_never_dialled() {
     assert_eq!(origin.accepted(), 0);
 }
 
-/// A server on 127.0.0.2 that must not be asked.
+/// A listener on 127.0.0.2 that must not receive any connection.
 struct Unvisited(std::net::TcpListener);
 
 impl Unvisited {
@@ -117,7 +117,7 @@ async fn of_a_names_addresses_only_permitted_ones_are_dialled() {
     let port = origin.address.port();
     let inner = Unvisited::listen(port);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
-    // The second of these has nobody on that port: the next one is tried at once.
+    // In the second case, nothing listens on `::1`, so the next permitted address is tried immediately.
     for answer in [&["127.0.0.2", "127.0.0.1"][..], &["::1", "127.0.0.2", "127.0.0.1"]] {
         let (client, asked) = resolving(&Clock::manual(Timestamp(0)), &[answer]);
         let answer = client.send(get(url.clone())).await.unwrap();

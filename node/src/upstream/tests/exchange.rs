@@ -1,4 +1,4 @@
-//! One request and its answer, on new connections and on kept ones.
+//! Tests of single exchanges on new and reused connections.
 
 use super::*;
 
@@ -76,7 +76,7 @@ async fn an_idle_connection_that_died_is_replaced_without_a_word() {
 
 #[tokio::test]
 async fn a_connection_that_dies_under_the_request_is_replaced_only_for_what_may_be_said_twice() {
-    // The first connection takes a second request and closes without an answer.
+    // The first connection accepts a second request and closes without a response.
     let dies = || vec![Say(OK), Say("")];
     for (method, accepted, answered) in [(Method::GET, 2, true), (Method::DELETE, 2, true), (Method::POST, 2, true)] {
         let origin = Origin::start(vec![dies(), vec![Say(OK)]]).await;
@@ -85,11 +85,11 @@ async fn a_connection_that_dies_under_the_request_is_replaced_only_for_what_may_
         let request = Request { method: method.clone(), ..get(origin.url("/second")) };
         assert_eq!(client.send(request).await.is_ok(), answered);
         assert_eq!(origin.accepted(), accepted);
-        // A POST has never been on the idle connection.
+        // A POST is never sent on an idle connection.
         let seconds = origin.requests().iter().filter(|r| r.contains("/second")).count();
         assert_eq!(seconds, if method == Method::POST { 1 } else { 2 });
     }
-    // Half an answer is no reason to ask again.
+    // A request is not retried once part of the response has arrived.
     let half = vec![Say(OK), Say("HTTP/1.1 200 OK\r\nCont")];
     let origin = Origin::start(vec![half, vec![Say(OK)]]).await;
     let client = client();
@@ -135,7 +135,7 @@ async fn answers_that_break_off_or_break_http() {
         (&[Say("HTTP/1.1 200 OK\r\nX-A: a\0b\r\nContent-Length: 2\r\n\r\nok")], Err("malformed")),
         (&[Say("HTTP/1.1 200 OK\r\nContent-Length : 2\r\n\r\nok, and more")], ok("ok")),
         (&[Say("HTTP/1.1 200 OK\r\nTransfer-Encoding : chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n")], ok("ok")),
-        // A line that is no field is left out: the connection ends it.
+        // An invalid header line is ignored, so the body ends when the connection closes.
         (&[Say("HTTP/1.1 200 OK\r\n Content-Length: 2\r\n\r\nok")], ok("ok")),
     ] {
         let script = match steps {
@@ -155,7 +155,7 @@ async fn a_broken_body_never_ends_properly_and_its_connection_is_not_used_again(
     let mut answer = client.send(get(origin.url("/"))).await.unwrap();
     while answer.body.chunk().await.is_ok() {}
     assert!(answer.body.chunk().await.is_err());
-    // Bytes behind the end of an answer are nobody's answer.
+    // Bytes after the end of a response must not be used as the next response.
     assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(origin.accepted(), 3);

@@ -9,7 +9,7 @@ async fn who_does_not_answer_is_down_until_a_probe_gets_an_answer() {
     let own = Own { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
     let client = Upstreams::new(&config(None), own, clock.clone());
-    // One path alone may be slow for itself.
+    // Timeouts on a single path do not mark the host as down.
     for (path, is_down) in [("/slow", false), ("/slow", false), ("/dir/file", true)] {
         let mut request = get(origin.url(path));
         request.fields.insert(USER_AGENT, "test".parse().unwrap());
@@ -19,7 +19,7 @@ async fn who_does_not_answer_is_down_until_a_probe_gets_an_answer() {
     }
     assert_eq!(client.health().len(), 1);
     while client.down(&origin.url("/")).is_some() {
-        // Virtual time: as much as the probes need, none of it waited for.
+        // The sleep uses virtual time, so the test does not really wait for the probes.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     let requests = origin.requests();
@@ -34,7 +34,7 @@ async fn a_host_that_is_down_is_asked_ever_more_rarely() {
     let unreached = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
     let (client, start) = (client(), tokio::time::Instant::now());
     client.remember_failure(&origin.url("/"), HeaderMap::new(), &unreached);
-    // Each comes up to a quarter later than after twice the wait of the last.
+    // The interval doubles up to 30 seconds, plus up to 25% jitter.
     for (probes, earliest) in [1, 3, 7, 15, 31, 61, 91].into_iter().enumerate() {
         while origin.accepted() <= probes {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -90,7 +90,7 @@ async fn whether_a_host_is_reached_is_found_out_once_in_a_while() {
     for (passed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
         clock.advance(minutes(passed));
         assert!(client.reaches(&origin.url("/")).await);
-        // An answer that takes long is not waited for.
+        // `reaches` can return before the response arrives, so wait for the record.
         let host = (About::Host, origin.address.to_string());
         while client.0.records.get(&host).is_none_or(|record| record.since != Timestamp(0) + minutes(last_tried)) {
             tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! The client against servers that say exactly what a test tells them to, byte by byte.
+//! Tests of the upstream client against scripted servers that send exact bytes.
 
 mod addresses;
 mod exchange;
@@ -26,26 +26,26 @@ use crate::config::{AllowedDestination, ParentProxy, Secret};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 
-/// A server's steps on a connection, in order; then it closes it.
+/// One step of a server's script for a connection. The connection closes after the last step.
 #[derive(Clone)]
 enum Step {
-    /// Reads a request, then writes this.
+    /// Reads a request, then writes this response.
     Answer(&'static str),
-    /// Reads a request and nothing more happens until the other side leaves.
+    /// Reads a request, then waits until the client disconnects.
     Hang,
-    /// Ends with a reset instead of a proper end.
+    /// Closes the connection with a TCP reset.
     Reset,
-    /// Sends a byte a second for as long as anybody listens.
+    /// Sends one byte per second until the client disconnects.
     Trickle,
-    /// Closes the connection and tells the test.
+    /// Closes the connection and notifies the test.
     CloseNow,
-    /// Goes on in TLS with this identity.
+    /// Continues the script over TLS with this acceptor.
     Tls(tokio_rustls::TlsAcceptor),
 }
 
 use Step::{Answer as Say, CloseNow, Hang, Reset, Trickle};
 
-/// A server that plays a script to each connection in turn.
+/// A server that runs one script per accepted connection, in order.
 struct Origin {
     address: SocketAddr,
     requests: Arc<Mutex<Vec<String>>>,
@@ -103,7 +103,7 @@ async fn play(
     for (index, step) in script.iter().enumerate() {
         match step {
             Step::Tls(acceptor) => {
-                // A client that does not like the certificate leaves here.
+                // The handshake fails if the client rejects the certificate.
                 let Ok(mut stream) = acceptor.accept(stream).await else { return };
                 for step in &script[index + 1..] {
                     let Say(answer) = step else { panic!("only answers in TLS") };
@@ -142,7 +142,7 @@ async fn play(
     }
 }
 
-/// A head, and the body that its fields announce.
+/// Reads a request's headers and any body that they announce.
 async fn read_request(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Option<String> {
     let mut request = Vec::new();
     let read_byte = async |stream: &mut _, request: &mut Vec<u8>| {
@@ -195,7 +195,7 @@ async fn read(mut answer: Answer) -> Result<String, Fault> {
     Ok(String::from_utf8(all).unwrap())
 }
 
-/// Returns the result of one answer to a GET: status and body, or the label of the fault.
+/// Sends a GET to a scripted server. Returns the status and body, or the label of the fault.
 async fn outcome(steps: &[Step]) -> Result<(u16, String), &'static str> {
     let origin = Origin::start(vec![steps.to_vec()]).await;
     let answer = client().send(get(origin.url("/"))).await.map_err(|fault| fault.label())?;
@@ -205,12 +205,13 @@ async fn outcome(steps: &[Step]) -> Result<(u16, String), &'static str> {
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// An identity for a name, from a certificate authority, valid in these years; and that authority's root.
+/// Returns a TLS step with a CA-issued certificate for `name` that is valid during `years`, and the CA's root
+/// certificate.
 fn identity(name: &str, years: (i32, i32)) -> (Step, Vec<CertificateDer<'static>>) {
     let ca_key = rcgen::KeyPair::generate().unwrap();
     let mut ca = rcgen::CertificateParams::new(Vec::new()).unwrap();
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    // No two of them have one name.
+    // Give every CA a unique name.
     let ca_name = format!("CA {:x?}", ca_key.public_key_raw());
     ca.distinguished_name.push(rcgen::DnType::CommonName, ca_name);
     let root = ca.self_signed(&ca_key).unwrap();
@@ -223,7 +224,7 @@ fn identity(name: &str, years: (i32, i32)) -> (Step, Vec<CertificateDer<'static>
     (served(&certificate, &key), vec![root.der().clone()])
 }
 
-/// A server with this certificate.
+/// Returns a TLS step that presents this certificate.
 fn served(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Step {
     let server = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()

@@ -1,4 +1,4 @@
-//! Through a parent proxy.
+//! Tests of requests through a parent proxy.
 
 use super::*;
 

@@ -13,7 +13,7 @@ async fn redirects_are_followed_and_each_destination_is_judged() {
     let answer = client.fetch(get(origin.url("/x/y/a"))).await.unwrap();
     assert_eq!(answer.url, origin.url("/x/b?c"));
     assert_eq!(read(answer).await.unwrap(), "ok");
-    // The client may go to places that are forbidden to this node.
+    // A redirect to a blocked destination is passed to the client, which may be allowed to follow it.
     let answer = client.fetch(get(origin.url("/"))).await.unwrap();
     assert!(answer.status == StatusCode::FOUND && answer.fields[LOCATION] == secret.url("/").to_string());
     assert_eq!(read(answer).await.unwrap(), "away");
@@ -33,7 +33,7 @@ async fn redirects_end() {
     assert_eq!(fault(vec![to("/1"), to("/0")]).await, Some("redirect-loop"));
     assert_eq!(fault((1..20).map(|i| to(&format!("/{i}"))).collect()).await, Some("redirect-loop"));
     assert_eq!(fault((1..=10).map(|i| to(&format!("/{i}"))).chain([Say(OK)]).collect()).await, None);
-    // Without a target that is to be followed it is an answer like any other.
+    // A redirect without a supported target is returned as an ordinary response.
     assert_eq!(fault(vec![to("ftp://example.org/")]).await, None);
     assert_eq!(fault(vec![Say("HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n")]).await, None);
 }

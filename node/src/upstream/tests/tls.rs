@@ -1,4 +1,4 @@
-//! Servers that are asked over HTTPS.
+//! Tests of HTTPS requests.
 
 use super::*;
 
@@ -48,7 +48,7 @@ async fn tls_with_anything_wrong_fails_closed() {
     }
 }
 
-/// As `openssl req -x509 -subj /CN=127.0.0.1` makes one: the certificate of an authority without alternative names.
+/// Uses certificates like those from `openssl req -x509 -subj /CN=127.0.0.1`: self-signed, without alternative names.
 #[tokio::test]
 async fn a_certificate_that_the_machine_has_itself_is_trusted_as_it_is() {
     const HOST: &str = "127.0.0.1";

@@ -1,4 +1,4 @@
-//! Tokens of container registries.
+//! Tests of container registry tokens.
 
 use super::*;
 
