@@ -1,4 +1,5 @@
-//! Looks for what may keep a node from working; each finding says what, why and what to do. Changes nothing.
+//! Checks for problems that can keep a node from working, without changing anything. Each finding states the problem,
+//! its effect and the remedy.
 
 mod network;
 mod running;
@@ -21,21 +22,21 @@ use crate::repository::signature;
 use crate::server::front::Central;
 use crate::upstream::{Own, Upstreams};
 
-/// Connections on the way out and files that are sent take this many, with room to spare.
+/// Recommended minimum for the open file limit. It covers upstream connections and served files with some headroom.
 const FILES_MIN: u64 = 16 * 1024;
 
-/// QUIC loses packets with less.
+/// Recommended minimum UDP buffer size in bytes. QUIC loses packets with smaller buffers.
 const UDP_BUFFER_MIN: u64 = 4 << 20;
 
-/// Nodes that are tried, how long each is waited for, and how often a packet may get lost.
+/// Limits for the UDP check: the number of nodes to probe, the timeout per attempt, and the number of attempts.
 const OTHERS_MAX: usize = 8;
 const UDP_PATIENCE: Duration = Duration::from_millis(500);
 const UDP_TRIES: usize = 2;
 
-/// A proxy that has not answered in this time does not.
+/// Timeout for the parent proxy check.
 const PROXY_PATIENCE: Duration = Duration::from_secs(3);
 
-/// The year this was written: an earlier clock cannot be right.
+/// The start of 2026 as a Unix time. A clock that shows an earlier date is wrong.
 const CLOCK_MIN_SECONDS: u64 = 1_767_225_600;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -52,18 +53,18 @@ pub(super) struct Finding {
     verdict: Verdict,
     /// The finding, and why it matters.
     found: String,
-    /// The remedy; empty when all is well.
+    /// The remedy, or an empty string if the check passed.
     advice: &'static str,
 }
 
 impl Finding {
-    /// Returns the trouble and its remedy, in a sentence each.
+    /// Returns the problem and its remedy, or `None` if the check passed.
     pub(super) fn trouble(&self) -> Option<String> {
         (self.verdict != Verdict::Ok).then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
     }
 }
 
-/// All findings, in the order in which a node needs the things.
+/// Runs all checks, in the order in which a node needs the resources.
 pub(super) fn examine(config: &Config) -> Vec<Finding> {
     let is_running = UnixStream::connect(&config.socket).is_ok();
     let servers = name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
@@ -98,7 +99,8 @@ pub(super) fn examine(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// It has another user than root, and less than root may write: what this program can do here it may not.
+/// Warns that the service is stopped. It has fewer permissions than root, so checks that pass here can still fail for
+/// it.
 fn stopped_service() -> Finding {
     let advice = "Start it with `systemctl start imirror`, or run `journalctl -u imirror` to see why it stopped.";
     warn("service", "the imirror service is installed but not running", advice)
@@ -147,7 +149,7 @@ fn fail(what: &'static str, found: impl Into<String>, advice: &'static str) -> F
     Finding { what, verdict: Verdict::Fail, found: found.into(), advice }
 }
 
-/// The folder, or the nearest one above it that there is.
+/// Returns `path` or its nearest ancestor that is an existing directory.
 fn existing(path: &Path) -> Option<&Path> {
     path.ancestors().find(|folder| folder.is_dir())
 }
@@ -183,7 +185,7 @@ fn missing(what: &'static str, path: &Path) -> Finding {
     fail(what, format!("the directory {} is missing, and the node cannot create it", path.display()), advice)
 }
 
-/// Stored objects are sent from mapped files, where the file system has such.
+/// Turns a passed directory check into a warning if the file system cannot map files, which makes serving slower.
 fn mapped(folder: Finding, path: &Path) -> Finding {
     if folder.verdict != Verdict::Ok || !disk::maps_files(path).is_ok_and(|maps| !maps) {
         return folder;
@@ -259,7 +261,7 @@ fn certificates(count: usize, error: Option<String>) -> Finding {
     }
 }
 
-/// `silent`: those of the servers that do not answer.
+/// Checks the name servers. `silent` lists those that did not respond.
 fn names(config: &Config, servers: &[String], silent: &[String]) -> Finding {
     match (servers, silent, &config.upstream.proxy) {
         ([], _, None) => {
@@ -275,20 +277,21 @@ fn names(config: &Config, servers: &[String], silent: &[String]) -> Finding {
     }
 }
 
-/// Those that the system asks: it reads no more than three.
+/// Returns the first three name servers in `resolv.conf`. The system resolver ignores any others.
 fn name_servers(resolv_conf: &str) -> Vec<String> {
     let server = |line: &str| line.trim_start().strip_prefix("nameserver")?.split_whitespace().next().map(Into::into);
     resolv_conf.lines().filter_map(server).take(3).collect()
 }
 
-/// Asks for the name servers of the root (RFC 1035, section 4.1), which each one knows.
+/// Returns whether a name server responds to a query for the root NS records (RFC 1035, section 4.1), which every
+/// resolver knows.
 fn resolves(server: &str) -> bool {
     const QUESTION: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
     let addresses = (server, 53).to_socket_addrs();
     addresses.is_ok_and(|mut addresses| addresses.any(|address| answers_by_udp(address, &QUESTION)))
 }
 
-/// Asks the parent proxy as the node does, by TLS, too.
+/// Checks the parent proxy with the node's own client, including TLS.
 fn parent(config: &Config) -> Finding {
     let Some(proxy) = &config.upstream.proxy else { return ok("parent proxy", "none configured") };
     match wait_for(async { upstreams(config).ask_parent(proxy, PROXY_PATIENCE).await }) {
@@ -301,7 +304,7 @@ fn parent(config: &Config) -> Finding {
     }
 }
 
-/// Asks the proxy behind the node as for a client.
+/// Checks that the central proxy accepts requests that this node forwards for clients.
 fn central(config: &Config) -> Option<Finding> {
     let address = config.central_proxy.address.as_ref()?;
     let asked = wait_for(async {
@@ -327,7 +330,7 @@ fn wait_for(asking: impl Future<Output = Result<(), Fault>>) -> Result<(), Strin
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let asked = runtime.block_on(asking);
-    // A name server that is silent would be waited for.
+    // Dropping the runtime normally would wait for a DNS lookup that is still blocked.
     runtime.shutdown_background();
     asked.map_err(|fault| fault.to_string())
 }
@@ -344,14 +347,15 @@ fn udp_buffers(most: Option<u64>) -> Finding {
     }
 }
 
-/// Addresses at which other nodes should answer: the seeds, then those of members that have not said goodbye.
+/// Returns the addresses of other nodes: the seeds, followed by known members that have not left the site.
 fn known_nodes(config: &Config) -> Vec<SocketAddr> {
     let met = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
     let named = config.site.seeds.iter().map(String::as_str).chain(met.lines());
     named.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(OTHERS_MAX).collect()
 }
 
-/// Nodes talk by QUIC: a firewall that lets clients through may drop that.
+/// Checks that other nodes respond over UDP. Nodes communicate over QUIC, which a firewall can block while allowing
+/// clients.
 fn udp_to_nodes(others: &[SocketAddr]) -> Finding {
     let by_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, UDP_PATIENCE).is_ok();
     let (heard, silent): (Vec<_>, Vec<_>) = others.iter().partition(|other| answers_by_udp(**other, &greeting()));
@@ -372,10 +376,12 @@ fn udp_to_nodes(others: &[SocketAddr]) -> Finding {
     }
 }
 
-/// Begins a connection (RFC 9000, 17.2.2) under an identifier that is too short for one, which a node refuses at once (7.2). So nobody is taken
-/// for a node that wants to join; packets of another version a node does not even look at.
+/// Builds a QUIC Initial packet (RFC 9000, section 17.2.2) whose connection ID is too short (section 7.2). A node
+/// rejects it immediately, which produces a response without looking like an attempt to join. An unknown QUIC version
+/// would not work, because nodes ignore such packets.
 fn greeting() -> [u8; 1200] {
-    // A long header, version 1, identifiers of four and eight bytes, no token, and how long the rest is.
+    // The packet has a long header, version 1, connection IDs of four and eight bytes, no token, and the payload
+    // length.
     let mut packet = [0; 1200];
     packet[..6].copy_from_slice(&[0xc0, 0, 0, 0, 1, 4]);
     packet[10] = 8;

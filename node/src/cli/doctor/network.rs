@@ -1,4 +1,4 @@
-//! Whether other nodes and clients can reach this machine: multicast and the firewall.
+//! Checks multicast and the firewall, which determine whether other nodes and clients can reach this machine.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::config::Config;
 /// The group and port of multicast DNS (RFC 6762, section 3).
 const MDNS: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 
-/// Can other nodes be found? Sends one empty query, which nobody answers.
+/// Checks that multicast discovery can work. Sends one empty query, which triggers no responses.
 pub(super) fn multicast(config: &Config) -> Finding {
     if !config.site.mdns {
         return judge_multicast(None, config.site.seeds.len());
@@ -27,11 +27,11 @@ pub(super) fn multicast(config: &Config) -> Finding {
 }
 
 fn send_query() -> std::io::Result<()> {
-    // Twelve zeros: a message that asks nothing (RFC 1035, section 4.1.1).
+    // Twelve zero bytes form a DNS header with no questions (RFC 1035, section 4.1.1).
     UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(&[0; 12], MDNS).map(|_| ())
 }
 
-/// `tried`: the interfaces that take multicast, or why none does; `None` when it is switched off.
+/// `tried` holds the interfaces that support multicast or the reason for the failure. It is `None` if mDNS is disabled.
 fn judge_multicast(tried: Option<Result<String, String>>, seeds: usize) -> Finding {
     let advice = "If the site has several nodes, add one of the others to `[site] seeds`.";
     match (tried, seeds) {
@@ -43,19 +43,19 @@ fn judge_multicast(tried: Option<Result<String, String>>, seeds: usize) -> Findi
     }
 }
 
-/// A filter of incoming packets.
+/// The kind of firewall that filters incoming packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Firewall {
     None,
     Firewalld,
     Ufw,
-    /// Rules of nftables or iptables that drop by default what comes in.
+    /// nftables or iptables rules that drop incoming packets by default.
     Rules,
-    /// They can't be read without being root.
+    /// The rules cannot be read without root privileges.
     Hidden,
 }
 
-/// Does a firewall of this machine keep others out? Only asks; whether a rule lets the ports through is for people to see.
+/// Reports whether a firewall is active. The administrator must check whether its rules allow the node's ports.
 pub(super) fn firewall(config: &Config) -> Finding {
     judge_firewall(which(), config.listen, config.central_proxy.listen)
 }
@@ -73,7 +73,7 @@ fn which() -> Firewall {
         }
         Ok(told) if told.status.success() => Firewall::None,
         Ok(_) => Firewall::Hidden,
-        // Without the program there are hardly any rules.
+        // If `nft` is not installed, there are probably no rules.
         Err(_) => Firewall::None,
     }
 }
@@ -87,12 +87,12 @@ fn ufw_is_enabled(conf: &str) -> bool {
     conf.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"))
 }
 
-/// Is there a chain of what `nft list chains` prints that takes what comes in and drops it unless a rule says otherwise?
+/// Returns whether the output of `nft list chains` contains an input chain with a drop policy.
 fn drops_by_default(chains: &str) -> bool {
     chains.lines().any(|line| line.contains("hook input") && line.contains("policy drop"))
 }
 
-/// `front` is where clients of the central proxy come in.
+/// `front` is the address on which the node accepts clients of the central proxy.
 fn judge_firewall(found: Firewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
     let front =
         front.map(|front| format!(", {}/tcp for clients of the central proxy", front.port())).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Complaints of the running node about itself and its site, each with advice.
+//! Reports the problems that the running node has detected in itself and its site, each with a remedy.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use crate::cli::control;
 use crate::cli::screen::duration;
 use crate::telemetry::status::{Health, Status};
 
-/// A node that says nothing for so long is in trouble itself.
+/// Timeout for requests to the running node. A slower response is reported as a failure.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Asks the node at this socket.
+/// Queries the node at this control socket for its status and health.
 pub(super) fn examine(socket: &Path) -> Vec<Finding> {
     let ask = |path| control::ask_within(socket, "GET", path, Some(PATIENCE));
     let told = || {

@@ -1,21 +1,21 @@
-//! The service that the packages install: it runs as a user of its own, and its unit lets it write to few folders. Root may do more, so
-//! that looking as root finds nothing.
+//! Checks directory access for the packaged systemd service. The service runs as its own user and can write to only a
+//! few directories, so testing as root would miss its permission problems.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::{Finding, existing, fail, missing};
 
-/// The unit, as systemd has read it.
+/// The relevant properties of the unit, as reported by `systemctl show`.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Unit {
     user: String,
-    /// Everything else is read-only to it.
+    /// Whether `ProtectSystem=strict` makes everything outside `writable` read-only.
     is_strict: bool,
     writable: Vec<PathBuf>,
 }
 
-/// Why the service cannot write to one of its folders, if that is so.
+/// Returns a finding if the service cannot write to this directory.
 pub(super) fn folder(what: &'static str, path: &Path) -> Option<Finding> {
     let properties = "--property=User,ProtectSystem,ReadWritePaths,StateDirectory,CacheDirectory";
     let shown =
@@ -25,10 +25,10 @@ pub(super) fn folder(what: &'static str, path: &Path) -> Option<Finding> {
         let as_user = ["-u", &unit.user, "--", "test", "-w"];
         let tried =
             Command::new("runuser").args(as_user).arg(folder).stdin(Stdio::null()).stderr(Stdio::null()).status();
-        // Without that program nothing is known.
+        // If `runuser` cannot be run, assume that the directory is writable.
         tried.map_or(true, |status| status.code() != Some(1))
     };
-    // Only root can try it as somebody else.
+    // Only root can run the test as another user.
     let can_try = !unit.user.is_empty() && rustix::process::geteuid().is_root();
     unit.examine(what, path, |folder| !can_try || may_write(folder))
 }
@@ -44,7 +44,7 @@ impl Unit {
                 .map(|it| Path::new(parent).join(it))
                 .collect::<Vec<_>>()
         };
-        // A minus stands before what need not be there.
+        // Strip systemd's path prefixes, such as `-` for an optional path.
         let paths = property("ReadWritePaths").split(' ').map(|path| path.trim_start_matches(['-', '+']));
         let paths = paths.filter(|path| !path.is_empty()).map(PathBuf::from);
         Self {
