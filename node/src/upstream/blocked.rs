@@ -77,7 +77,7 @@ mod tests {
     use http::{HeaderName, HeaderValue};
 
     #[test]
-    fn a_server_that_answers_for_itself_is_not_taken_for_a_proxy() {
+    fn web_page_over_direct_https_is_not_blamed_on_a_proxy() {
         let url = Url::parse("https://example.org/a.rpm").unwrap();
         assert_eq!(blocked(None, &url, StatusCode::OK, &HeaderMap::new(), true), None);
     }

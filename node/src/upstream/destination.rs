@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses() {
+    fn only_permitted_addresses_and_ports_pass() {
         let allow = [AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: Some(8000) }];
         let own = Own { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
         for (address, port, permitted) in [
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_parent_only_the_text_is_known() {
+    fn destination_behind_parent_is_checked_by_host_text() {
         let own = Own { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
         for (host, port, permitted) in [
             ("example.org", 80, true),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machines_own_name() {
+    fn loopback_host_name_on_web_port_means_this_machine() {
         for (host, address, is_meant) in [
             ("lab.example.org", "127.0.1.1:80", true),
             ("lab", "127.0.0.2:443", true),
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn textual_hosts() {
+    fn numeric_hosts_are_parsed_like_inet_aton() {
         let v4 = |a, b, c, d| HostForm::Address(IpAddr::from([a, b, c, d]));
         for (host, expected) in [
             ("127.0.0.1", v4(127, 0, 0, 1)),
@@ -278,7 +278,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_host_is_handled(host in "[0-9a-fx.]{0,24}") {
+        fn arbitrary_host_does_not_panic(host in "[0-9a-fx.]{0,24}") {
             let _ = classify_host(&host);
         }
     }

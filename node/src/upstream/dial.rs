@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn little_waits_in_the_kernel_of_what_comes_from_this_machine() {
+    async fn loopback_connection_has_small_receive_buffer() {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (stream, _) = dial(&[server.local_addr().unwrap()]).await.unwrap();
         // The kernel can adjust the requested size, so compare with a reference socket.
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn families_take_turns() {
+    fn address_families_are_interleaved() {
         let list = addresses(&["[::1]:1", "[::2]:1", "[::3]:1", "1.0.0.1:1", "1.0.0.2:1"]);
         let expected = addresses(&["[::1]:1", "1.0.0.1:1", "[::2]:1", "1.0.0.2:1", "[::3]:1"]);
         assert_eq!(interleave(&list), expected);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_this_machine_lacks_is_not_the_hosts_fault() {
+    fn local_resource_exhaustion_is_not_blamed_on_host() {
         let address = addresses(&["192.0.2.1:80"])[0];
         for (errno, label) in [(Errno::MFILE, "limit"), (Errno::NOBUFS, "limit"), (Errno::HOSTUNREACH, "no-connection")]
         {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_address_only_costs_its_head_start() {
+    async fn unresponsive_address_delays_next_by_one_stagger() {
         let list = addresses(&["[::1]:1", "1.0.0.1:1"]);
         let start = tokio::time::Instant::now();
         let dialled = Mutex::new(Vec::new());
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_failure_starts_the_next_at_once_and_the_fault_tells_the_most() {
+    async fn failed_addresses_cause_no_delay_and_report_most_relevant_fault() {
         let list = addresses(&["1.0.0.1:1", "1.0.0.2:1", "1.0.0.3:1"]);
         let start = tokio::time::Instant::now();
         let fail = |kinds: [io::ErrorKind; 3]| {

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_what_was_not_asked() {
+    fn responses_that_do_not_match_request_are_rejected() {
         let ranged = [("range", "bytes=0-4")];
         let five = [("content-range", "bytes 0-4/9"), ("content-length", "5")];
         let conditional = [("if-none-match", "\"v\"")];
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn one_framing_is_left() {
+    fn framing_headers_are_normalised_or_rejected() {
         let length = |answer: &[(&str, &str)]| {
             verdict(&[], 200, answer).map(|f| f.get(CONTENT_LENGTH).map(|v| v.to_str().unwrap().to_owned()))
         };

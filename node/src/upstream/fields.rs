@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn hop_by_hop_fields_go_and_the_rest_stays() {
+    fn only_hop_by_hop_headers_are_removed() {
         let mut map = fields(&[
             ("connection", "close, X-Hop"),
             ("connection", "content-length,, b@d, vary, Via, CDN-Loop"),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_goes_with_its_body() {
+    fn content_length_without_body_is_removed() {
         for (length, has_body, stays) in [("5", true, true), ("5", false, false), ("0", false, true)] {
             let mut map = fields(&[("content-length", length)]);
             prepare(&mut map, has_body);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn package_managers_introduce_themselves() {
+    fn only_package_manager_user_agents_are_forwarded() {
         for (agent, is_said) in [
             ("Debian APT-HTTP/1.3 (2.6.1)", true),
             ("libdnf (Fedora Linux 43; generic; Linux.x86_64)", true),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn only_safe_fields_go_to_another_host() {
+    fn only_safe_headers_are_sent_to_another_host() {
         let mut map = fields(&[
             ("range", "bytes=0-"),
             ("if-range", "\"v\""),

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_a_date_goes_by_the_clock_of_whoever_says_it() {
+    fn retry_after_date_is_relative_to_server_clock() {
         let date = |text: &str| text.parse().unwrap();
         let fields = HeaderMap::from_iter([
             (RETRY_AFTER, date("Sun, 06 Nov 1994 08:49:37 GMT")),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_in_both_forms() {
+    fn retry_after_accepts_seconds_and_dates() {
         let wait = |value: &str| {
             let fields = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
             retry_after(&fields, at(784_111_700), BUSY_MAX).map(|d| d.as_secs())

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn packages_leave_room_for_metadata_which_goes_first() {
+    async fn metadata_has_reserved_connections_and_priority() {
         let limit = Arc::new(HostLimit::default());
         let (mut packages, mut package) = fill(&limit, Purpose::Package);
         let (metadata, mut index) = fill(&limit, Purpose::Metadata);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_downloads_hold_up_others_for_a_moment_only() {
+    async fn long_wait_grants_extra_connections_up_to_hard_limit() {
         let (limit, start) = (Arc::new(HostLimit::default()), Instant::now());
         let (mut all, waiting) = fill(&limit, Purpose::Package);
         all.push(waiting.await.ok().unwrap());
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_place_is_not_lost_with_whoever_has_stopped_waiting() {
+    async fn cancelled_waiter_does_not_leak_permit() {
         let limit = Arc::new(HostLimit::default());
         let (mut packages, gone) = fill(&limit, Purpose::Package);
         let (_, mut stays) = fill(&limit, Purpose::Package);

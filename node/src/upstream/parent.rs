@@ -249,7 +249,7 @@ mod tests {
     use crate::config;
 
     #[test]
-    fn no_proxy_entries() {
+    fn no_proxy_matches_domains_addresses_and_networks() {
         let entries = ["Example.org", ".example.net", "*.example.com", "10.0.0.0/8", "2001:db8::1"].map(String::from);
         for (host, expected) in [
             ("example.org", true),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_that_is_missing_is_told_from_a_wrong_one_and_from_one_that_nobody_has_here() {
+    fn status_407_distinguishes_missing_wrong_and_unsupported_credentials() {
         let (none, some) = (parent(None), parent(Some("u:p")));
         let said = |parent, challenges: &str| {
             let head = format!("HTTP/1.1 407 Who\r\n{challenges}\r\n");
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tunnel_is_asked_for_and_refusals_are_named() {
+    async fn connect_request_is_well_formed_and_refusals_are_explained() {
         let (outcome, asked) = tunnel_answered(b"HTTP/1.1 200 Connection established\r\nX: y\r\n\r\n").await;
         assert_eq!(outcome, Ok(()));
         let expected = "CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\nVia: 1.1 a\r\nVia: 1.1 c\r\nCDN-Loop: b\r\n\

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_lasts_for_a_while_or_until_it_is_removed_and_blames_nothing_else() {
+    fn record_affects_only_its_subject_until_expired_or_removed() {
         let (records, clock) = records();
         for name in ["a:80", "b:80"] {
             records.insert((About::Content, name.into()), ServerState::Fault(refused()), USUAL);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn one_silent_path_says_nothing_of_its_host() {
+    fn timeouts_on_one_path_do_not_mark_host_down() {
         let (records, a) = (records().0, host("a:80"));
         let silent = Fault::new(Cause::NoAnswer { host: "a".into(), waited_ms: 30_000 });
         let is_down = |path: &str| records.failed(&a, &silent, &url(path)).is_some();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_down_until_it_answers_or_nobody_has_wanted_to_know_for_long() {
+    fn host_stays_down_until_it_responds_or_record_expires() {
         let (records, clock) = records();
         let (a, b) = (host("a:80"), host("b:80"));
         let since = records.failed(&a, &refused(), &url("/")).unwrap();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_what_expires_first_makes_room() {
+    fn full_table_evicts_record_that_expires_first() {
         let (records, clock) = records();
         for i in 0..=RECORDS_MAX {
             records.failed(&host(&i.to_string()), &refused(), &url("/"));

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_of_rfc_3986() {
+    fn references_resolve_as_in_rfc_3986() {
         let base = Url::parse("http://a/b/c/d;p?q").unwrap();
         assert_eq!(resolve(&base, "").unwrap(), base);
         for (reference, expected) in [
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_followed() {
+    fn unsafe_or_invalid_locations_are_not_followed() {
         let https = Url::parse("https://a/b").unwrap();
         for bad in ["http://a/b", "ftp://a/", "file:///etc/passwd", "mailto:x", "http://u:p@a/", "http://", " "] {
             assert_eq!(target(&https, bad.as_bytes()), None, "{bad:?}");
@@ -165,7 +165,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_location_is_handled(location in "[./a:?#%]{0,20}") {
+        fn arbitrary_location_yields_valid_url_or_none(location in "[./a:?#%]{0,20}") {
             let base = Url::parse("http://a/b/c").unwrap();
             if let Some(url) = target(&base, location.as_bytes()) {
                 proptest::prop_assert!(Url::parse(url.as_str()).is_ok());

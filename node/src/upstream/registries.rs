@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_tokens_are_to_be_had() {
+    fn bearer_challenge_yields_token_url() {
         let url_for = |challenge: &str| {
             let registry = Url::parse("https://registry.example.org/v2/lab/a/manifests/1").unwrap();
             let server = TokenServer::named_by(&registry, challenge)?;
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_by_either_name() {
+    fn token_is_read_from_token_or_access_token() {
         let now = Timestamp(1000);
         let read = |text: &str| {
             let token = token(text.as_bytes(), now)?;

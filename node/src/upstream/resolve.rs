@@ -127,7 +127,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     #[tokio::test]
-    async fn addresses_need_no_look_up_and_unknown_names_are_a_fault() {
+    async fn literal_addresses_resolve_and_unknown_names_fail() {
         let resolver = HostResolver::new(Clock::manual(Timestamp(0)));
         assert_eq!(resolver.resolve("127.1").await.unwrap(), [IpAddr::from([127, 0, 0, 1])]);
         assert_eq!(resolver.resolve("1.2.3.4.5").await.unwrap_err().label(), "name-not-found");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_good_answer_stands_in_for_a_resolver_that_fails() {
+    async fn failed_lookup_falls_back_to_last_result() {
         let (clock, address) = (Clock::manual(Timestamp(0)), IpAddr::from([192, 0, 2, 7]));
         let answers = Mutex::new(vec![vec![address]]);
         let system = Arc::new(move |_: &str| answers.lock().pop().ok_or(io::ErrorKind::Other.into()));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_who_ask_at_once_cost_few_look_ups() {
+    async fn concurrent_requests_share_few_lookups() {
         let (count, address) = (Arc::new(AtomicUsize::new(0)), IpAddr::from([192, 0, 2, 7]));
         let counted = count.clone();
         let system = Arc::new(move |_: &str| {

@@ -21,7 +21,7 @@ fn resolving_and_trusting(clock: &Clock, answers: &[&[&str]], tls: Tls) -> (Upst
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_address_of_several_costs_a_pause_once() {
+async fn unresponsive_address_delays_only_first_request() {
     let origin = Origin::start(vec![vec![Say(OK)], vec![Say(OK)]]).await;
     let port = origin.address.port();
     // This address accepts connections but never responds.
@@ -37,7 +37,7 @@ async fn a_silent_address_of_several_costs_a_pause_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_address_that_is_silent_in_the_handshake_is_not_the_only_one_that_is_asked() {
+async fn stalled_tls_handshake_falls_back_to_another_address() {
     let (tls, roots) = identity("mirror.example.org", (2000, 2100));
     let origin = Origin::start(vec![vec![tls, Say(OK)]]).await;
     let port = origin.address.port();
@@ -50,7 +50,7 @@ async fn an_address_that_is_silent_in_the_handshake_is_not_the_only_one_that_is_
 }
 
 #[tokio::test]
-async fn an_address_that_breaks_off_is_not_the_only_one_that_is_asked() {
+async fn closed_connection_falls_back_to_another_address() {
     let origin = Origin::start(vec![vec![Say(OK)], vec![Say(OK)]]).await;
     let port = origin.address.port();
     let broken = TcpListener::bind(("127.0.0.3", port)).await.unwrap();
@@ -112,7 +112,7 @@ impl Unvisited {
 }
 
 #[tokio::test]
-async fn of_a_names_addresses_only_permitted_ones_are_dialled() {
+async fn only_permitted_addresses_of_a_host_are_dialled() {
     let origin = Origin::start(vec![vec![Say(OK)], vec![Say(OK)]]).await;
     let port = origin.address.port();
     let inner = Unvisited::listen(port);
@@ -129,7 +129,7 @@ async fn of_a_names_addresses_only_permitted_ones_are_dialled() {
 }
 
 #[tokio::test]
-async fn a_name_that_turns_to_a_forbidden_address_is_judged_again() {
+async fn dns_rebinding_to_forbidden_address_is_blocked() {
     let last = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
     let origin = Origin::start(vec![vec![Say(last)]]).await;
     let port = origin.address.port();
@@ -145,7 +145,7 @@ async fn a_name_that_turns_to_a_forbidden_address_is_judged_again() {
 }
 
 #[test]
-fn a_proxy_is_reached_from_the_address_that_its_rules_name() {
+fn proxy_addresses_of_own_family_are_preferred() {
     let addresses = ["[2001:db8::4]:3129", "192.0.2.4:3129", "[2001:db8::5]:3129"].map(|it| it.parse().unwrap());
     for (own, first) in [(Some("192.0.2.1"), 1), (Some("2001:db8::1"), 0), (None, 0)] {
         let mut sorted = addresses;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_connection_is_used_again_and_fields_are_those_of_the_message() {
+async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
     let answer = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok";
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 9\r\n\r\n2\r\nok\r\n0\r\n\r\n";
     let origin = Origin::start(vec![vec![Say(answer), Say(chunked), Say(OK)]]).await;
@@ -29,7 +29,7 @@ async fn a_connection_is_used_again_and_fields_are_those_of_the_message() {
 }
 
 #[tokio::test]
-async fn the_first_bytes_of_every_answer_come_in_a_small_piece() {
+async fn every_response_starts_with_a_small_piece() {
     let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n{}", "x".repeat(1_000_000)).leak();
     let origin = Origin::start(vec![vec![Say(answer); 3]]).await;
     let client = client();
@@ -46,7 +46,7 @@ async fn the_first_bytes_of_every_answer_come_in_a_small_piece() {
 }
 
 #[tokio::test]
-async fn the_connection_is_free_with_the_last_byte_and_after_an_answer_without_a_body() {
+async fn connection_is_pooled_after_last_byte_or_empty_body() {
     let head = "HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n";
     let origin = Origin::start(vec![vec![Say(OK), Say(head), Say("HTTP/1.1 204 No\r\n\r\n"), Say(OK)]]).await;
     let client = client();
@@ -62,7 +62,7 @@ async fn the_connection_is_free_with_the_last_byte_and_after_an_answer_without_a
 }
 
 #[tokio::test]
-async fn an_idle_connection_that_died_is_replaced_without_a_word() {
+async fn dead_idle_connection_is_replaced_transparently() {
     let mut origin = Origin::start(vec![vec![Say(OK), CloseNow], vec![Say(OK), Hang], vec![Say(OK)]]).await;
     let client = client();
     for _ in 0..2 {
@@ -75,7 +75,7 @@ async fn an_idle_connection_that_died_is_replaced_without_a_word() {
 }
 
 #[tokio::test]
-async fn a_connection_that_dies_under_the_request_is_replaced_only_for_what_may_be_said_twice() {
+async fn only_idempotent_requests_are_resent_after_connection_closes() {
     // The first connection accepts a second request and closes without a response.
     let dies = || vec![Say(OK), Say("")];
     for (method, accepted, answered) in [(Method::GET, 2, true), (Method::DELETE, 2, true), (Method::POST, 2, true)] {
@@ -99,7 +99,7 @@ async fn a_connection_that_dies_under_the_request_is_replaced_only_for_what_may_
 }
 
 #[tokio::test]
-async fn answers_that_break_off_or_break_http() {
+async fn truncated_and_malformed_responses_are_classified() {
     let ok = |text: &str| Ok((200, text.to_owned()));
     for (steps, expected) in [
         (&[Say("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc")][..], Err("truncated")),
@@ -147,7 +147,7 @@ async fn answers_that_break_off_or_break_http() {
 }
 
 #[tokio::test]
-async fn a_broken_body_never_ends_properly_and_its_connection_is_not_used_again() {
+async fn broken_body_keeps_failing_and_connection_is_not_reused() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc";
     let surplus = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
     let origin = Origin::start(vec![vec![Say(short)], vec![Say(surplus), Hang], vec![Say(OK)]]).await;
@@ -178,7 +178,7 @@ async fn hundreds_of_packages_come_over_a_few_connections() {
 }
 
 #[tokio::test]
-async fn heads_are_bounded() {
+async fn oversized_response_headers_are_rejected() {
     let long = format!("HTTP/1.1 200 OK\r\nX: {}\r\n\r\n", "a".repeat(400_000)).leak();
     assert_eq!(outcome(&[Say(long)]).await.unwrap_err(), "limit");
     let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "X: y\r\n".repeat(600)).leak();
@@ -186,7 +186,7 @@ async fn heads_are_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn patience_ends_before_the_head_and_within_the_body() {
+async fn missing_headers_and_stalled_body_time_out() {
     let origin =
         Origin::start(vec![vec![Hang], vec![Say("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Hang]]).await;
     let client = client();
@@ -200,7 +200,7 @@ async fn patience_ends_before_the_head_and_within_the_body() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_only_trickles_comes_all_the_same() {
+async fn trickling_body_does_not_time_out() {
     let head = Say("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n");
     let origin = Origin::start(vec![vec![head, Trickle]]).await;
     assert_eq!(read(client().fetch(get(origin.url("/"))).await.unwrap()).await.unwrap().len(), 100);
@@ -217,7 +217,7 @@ fn piecewise() -> (mpsc::Sender<Result<&'static str, &'static str>>, OutBody) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_streams_and_may_take_longer_than_an_answer_may() {
+async fn progressing_upload_extends_response_timeout() {
     let origin = Origin::start(vec![vec![Say(OK)]]).await;
     let (pieces, body) = piecewise();
     let request = Request { method: Method::PUT, body: Some(body), ..get(origin.url("/")) };
@@ -235,7 +235,7 @@ async fn an_upload_streams_and_may_take_longer_than_an_answer_may() {
 }
 
 #[tokio::test]
-async fn an_upload_keeps_its_length_and_one_that_breaks_off_is_the_clients_fault() {
+async fn upload_keeps_length_and_interruption_is_blamed_on_client() {
     let origin = Origin::start(vec![vec![Say(OK)], vec![Hang]]).await;
     let client = client();
     let (pieces, body) = piecewise();
@@ -254,7 +254,7 @@ async fn an_upload_keeps_its_length_and_one_that_breaks_off_is_the_clients_fault
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_rate_limit_holds_back_the_reader_and_is_no_stall() {
+async fn rate_limit_delays_reader_without_stall_timeout() {
     let body = "x".repeat(100_000);
     let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n{body}").leak();
     let origin = Origin::start(vec![vec![Say(answer)]]).await;
@@ -266,7 +266,7 @@ async fn the_rate_limit_holds_back_the_reader_and_is_no_stall() {
 }
 
 #[tokio::test]
-async fn an_answer_passes_through_as_a_body() {
+async fn response_is_readable_through_body_trait() {
     let origin = Origin::start(vec![vec![Say(OK)]]).await;
     let answer = client().send(get(origin.url("/"))).await.unwrap();
     assert_eq!(answer.body.size_hint().exact(), Some(2));

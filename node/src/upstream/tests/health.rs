@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_answer_is_down_until_a_probe_gets_an_answer() {
+async fn unresponsive_host_is_down_until_probe_succeeds() {
     let found = Say("HTTP/1.1 404 Not Found\r\n\r\n");
     let origin = Origin::start(vec![vec![Hang], vec![Hang], vec![Hang], vec![Hang], vec![found]]).await;
     let own = Own { port: 1, addresses: Vec::new() };
@@ -29,7 +29,7 @@ async fn who_does_not_answer_is_down_until_a_probe_gets_an_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_host_that_is_down_is_asked_ever_more_rarely() {
+async fn probes_of_down_host_back_off_exponentially() {
     let origin = Origin::start(vec![vec![Reset]; 8]).await;
     let unreached = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
     let (client, start) = (client(), tokio::time::Instant::now());
@@ -45,7 +45,7 @@ async fn a_host_that_is_down_is_asked_ever_more_rarely() {
 }
 
 #[tokio::test]
-async fn success_ends_down_and_retry_after_is_honoured_for_a_while() {
+async fn retry_after_marks_url_busy_until_next_success() {
     let busy = "HTTP/1.1 503 Busy\r\nRetry-After: 9999\r\nContent-Length: 0\r\n\r\n";
     let plain = "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n";
     let origin = Origin::start(vec![vec![Say(plain), Say(busy), Say(OK)]]).await;
@@ -61,7 +61,7 @@ async fn success_ends_down_and_retry_after_is_honoured_for_a_while() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_page_that_is_slow_or_busy_says_nothing_of_its_host() {
+async fn slow_or_busy_page_does_not_mark_host_down() {
     let busy = "HTTP/1.1 503 Busy\r\nRetry-After: 9999\r\nContent-Length: 0\r\n\r\n";
     let origin = Origin::start(vec![vec![Hang], vec![Say(busy)]]).await;
     let client = client();
@@ -72,7 +72,7 @@ async fn one_page_that_is_slow_or_busy_says_nothing_of_its_host() {
 }
 
 #[tokio::test]
-async fn a_refused_connection_is_a_refusal() {
+async fn refused_connection_marks_host_down() {
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let url = Url::parse(&format!("http://{unused}/")).unwrap();
     let client = client();
@@ -81,7 +81,7 @@ async fn a_refused_connection_is_a_refusal() {
 }
 
 #[tokio::test]
-async fn whether_a_host_is_reached_is_found_out_once_in_a_while() {
+async fn reachability_is_rechecked_after_record_expires() {
     let found = Say("HTTP/1.1 404 Not Found\r\n\r\n");
     let origin = Origin::start(vec![vec![found.clone()], vec![found]]).await;
     let clock = Clock::manual(Timestamp(0));

@@ -24,7 +24,7 @@ async fn plain_http_goes_through_the_parent_in_absolute_form_on_one_connection()
 }
 
 #[tokio::test]
-async fn a_parent_that_forbids_a_url_is_asked_for_it_once() {
+async fn url_denied_by_parent_is_not_retried() {
     let denied = "HTTP/1.1 403 Forbidden\r\nX-Squid-Error: ERR_ACCESS_DENIED 0\r\nContent-Length: 0\r\n\r\n";
     let parent = Origin::start(vec![vec![Say(denied)]]).await;
     let client = client_of(&config(parent.as_parent(None)));
@@ -33,7 +33,7 @@ async fn a_parent_that_forbids_a_url_is_asked_for_it_once() {
 }
 
 #[tokio::test]
-async fn a_parent_is_never_bypassed_but_for_no_proxy() {
+async fn parent_is_bypassed_only_for_no_proxy_hosts() {
     let (parent, origin) = (Origin::start(vec![vec![Reset]]).await, Origin::start(vec![vec![Say(OK)]]).await);
     let mut config = config(parent.as_parent(None));
     let through = client_of(&config);
@@ -63,7 +63,7 @@ async fn an_unreachable_parent_is_remembered_for_all_hosts_behind_it() {
 }
 
 #[tokio::test]
-async fn tunnels_through_the_parent() {
+async fn tunnel_through_parent_relays_data_or_reports_refusal() {
     let parent = Origin::start(vec![
         vec![Say("HTTP/1.1 200 OK\r\n\r\nhello")],
         vec![Say("HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n")],

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn redirects_are_followed_and_each_destination_is_judged() {
+async fn redirects_are_followed_only_to_permitted_destinations() {
     let secret = Origin::start(vec![]).await;
     let to_secret = format!("HTTP/1.1 302 Found\r\nLocation: {}\r\nContent-Length: 4\r\n\r\naway", secret.url("/"));
     let relative = "HTTP/1.1 301 Moved\r\nLocation: ../b?c\r\nContent-Length: 5\r\n\r\nmoved";
@@ -21,7 +21,7 @@ async fn redirects_are_followed_and_each_destination_is_judged() {
 }
 
 #[tokio::test]
-async fn redirects_end() {
+async fn redirect_loops_and_long_chains_fail() {
     let to = |location: &str| -> Step {
         Say(format!("HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n").leak())
     };
@@ -39,7 +39,7 @@ async fn redirects_end() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_a_server_that_only_the_client_may_trust_is_handed_on() {
+async fn redirect_to_untrusted_server_is_passed_to_client() {
     let ((tls, _), (_, others)) = (identity("127.0.0.1", (2000, 2100)), identity("127.0.0.1", (2000, 2100)));
     let secure = Origin::start(vec![vec![tls, Say(OK)]]).await;
     let place = format!("https://{}/a", secure.address);
@@ -51,7 +51,7 @@ async fn a_redirect_to_a_server_that_only_the_client_may_trust_is_handed_on() {
 }
 
 #[tokio::test]
-async fn what_tells_who_the_client_is_stays_with_the_server_it_was_meant_for() {
+async fn credentials_are_not_sent_to_another_server_after_redirect() {
     let second = Origin::start(vec![vec![Say(OK)]]).await;
     let away = format!("HTTP/1.1 307 Away\r\nLocation: {}\r\nContent-Length: 0\r\n\r\n", second.url("/")).leak();
     let same = "HTTP/1.1 307 Here\r\nLocation: /same\r\nContent-Length: 0\r\n\r\n";

@@ -15,7 +15,7 @@ async fn tls_is_verified_and_its_connections_are_kept() {
 }
 
 #[tokio::test]
-async fn a_port_that_speaks_no_tls_is_told_from_a_bad_certificate() {
+async fn plain_http_port_is_reported_as_not_using_tls() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("https://{}/", listener.local_addr().unwrap())).unwrap();
     tasks::spawn("plain", async move {
@@ -50,7 +50,7 @@ async fn tls_with_anything_wrong_fails_closed() {
 
 /// Uses certificates like those from `openssl req -x509 -subj /CN=127.0.0.1`: self-signed, without alternative names.
 #[tokio::test]
-async fn a_certificate_that_the_machine_has_itself_is_trusted_as_it_is() {
+async fn self_signed_certificate_in_trust_store_is_accepted() {
     const HOST: &str = "127.0.0.1";
     const YEARS: (i32, i32) = (2000, 2100);
     let own = |name: &str, years: (i32, i32), is_ca| {
