@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_are_looked_at_and_not_made() {
+    fn directory_check_creates_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let (missing, file) = (dir.path().join("a/b"), dir.path().join("file"));
         std::fs::write(&file, "").unwrap();
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn each_trouble_comes_with_advice() {
+    fn every_warning_and_failure_has_advice() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let listen = taken.local_addr().unwrap().to_string();
         let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

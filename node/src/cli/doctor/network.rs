@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_multicast_there_have_to_be_seeds() {
+    fn no_multicast_and_no_seeds_gives_warning() {
         let broken = || Some(Err("a packet could not be sent: Network is unreachable".to_owned()));
         for (finding, verdict) in [
             (judge_multicast(Some(Ok("eth0".into())), 0), Verdict::Ok),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_firewall_comes_with_what_to_let_in() {
+    fn firewall_warning_lists_required_ports() {
         let listen = "[::]:3142".parse().unwrap();
         assert_eq!(judge_firewall(Firewall::None, listen, None).verdict, Verdict::Ok);
         for found in [Firewall::Firewalld, Firewall::Ufw, Firewall::Rules, Firewall::Hidden] {
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_firewalls_say_is_understood() {
+    fn active_firewall_is_detected_from_ufw_and_nft_output() {
         assert!(ufw_is_enabled("# x\nENABLED=yes\nLOGLEVEL=low\n") && !ufw_is_enabled("ENABLED=no\n# ENABLED=yes\n"));
         let chains = |hook: &str, policy: &str| {
             format!(

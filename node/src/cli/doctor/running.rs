@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_answer_is_found() {
+    fn unresponsive_node_is_reported_as_failure() {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("control.sock");
         let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();

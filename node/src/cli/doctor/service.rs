@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_has_to_be_permitted_by_the_unit() {
+    fn strict_unit_forbids_unlisted_directories() {
         let unit = Unit::read(
             "User=imirror\nReadWritePaths=-/srv/cache /mnt/x\nProtectSystem=strict\nStateDirectory=imirror\nCacheDirectory=imirror\n",
         );
