@@ -15,8 +15,9 @@ use crate::content::{KeyHash, Url};
 use crate::family::classify;
 use crate::os::tasks;
 
-/// How long an unrelated server may stay silent. A download first gets the chance to try its other mirrors.
-pub(super) const UNRELATED_SOURCE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long an unrelated server may stay silent. This is shorter than the pause after which a download sends a second
+/// request, so that a server that delivers only a few bytes for each request does not count as making progress.
+pub(super) const UNRELATED_SOURCE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a peer may stay silent while it is probably waiting for the same repository. The peer may merely be queueing
 /// for a slow uplink, so this is generous, but it leaves half of a client's 30 seconds for a second request.
