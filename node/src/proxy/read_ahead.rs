@@ -61,7 +61,7 @@ impl Window {
     pub fn adjust(&mut self, feedback: Feedback) {
         let size = match feedback {
             Feedback::None => self.size,
-            Feedback::Downloaded(time) if time <= SLOW_BODY => self.size + 2,
+            Feedback::Downloaded(time) if time <= SLOW_BODY => self.size + WINDOW_INITIAL,
             Feedback::Downloaded(_) => (self.size / 2).max(WINDOW_ON_FULL_LINK),
             Feedback::Refused => {
                 self.ceiling = self.size / 2;
