@@ -1,4 +1,4 @@
-//! The files that the pages are made of, in the program itself: nothing is loaded from elsewhere.
+//! Static files for the web UI. They are embedded in the binary, so nothing is loaded from other servers.
 
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, ETAG, IF_NONE_MATCH};
@@ -9,7 +9,7 @@ use super::pages::text;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 
-/// Name below `/-/assets/`, kind, content.
+/// The name under `/-/assets/`, the content type and the content of each file.
 const ASSETS: [(&str, &str, &str); 6] = [
     ("page.css", STYLE, include_str!("assets/page.css")),
     ("page.js", SCRIPT, include_str!("assets/page.js")),
@@ -19,7 +19,7 @@ const ASSETS: [(&str, &str, &str); 6] = [
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 
-/// The file of this path, unless the reader has it as it is.
+/// Serves the asset at `path`, with 304 if the client's `ETag` matches. Returns `None` for other paths.
 pub(super) fn answer(path: &str, fields: &HeaderMap) -> Option<Response<Bytes>> {
     let name = path.split('?').next()?.strip_prefix("/-/assets/")?;
     let (_, kind, content) = ASSETS.into_iter().find(|(known, ..)| *known == name)?;
@@ -30,7 +30,7 @@ pub(super) fn answer(path: &str, fields: &HeaderMap) -> Option<Response<Bytes>> 
         false => text(StatusCode::OK, kind, Bytes::from_static(content.as_bytes())),
     };
     let fields = response.headers_mut();
-    // A new program may have new files: ask each time, and get nothing when they are the same.
+    // An upgrade can change the assets, so browsers must revalidate them on every use.
     fields.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     fields.insert(ETAG, HeaderValue::try_from(tag).ok()?);
     Some(response)

@@ -1,6 +1,6 @@
-//! The body of an answer: pieces of a stored object, of a download, of a passed-on answer, or a short text.
+//! Response bodies: cached objects, downloads in progress, passed-through responses and short texts.
 //!
-//! Nothing is allocated per piece where the bytes are at hand; waiting costs one boxed future a piece.
+//! Pieces that are already in memory need no allocation. Waiting for a piece allocates one boxed future.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -18,10 +18,10 @@ use crate::fetch::Reader;
 use crate::proxy::{Content, Proxy, Segments, Stored};
 use crate::upstream::AnswerBody;
 
-/// Bytes asked of a store or download at once: large enough for few calls, small enough to be fair.
+/// Maximum size of one piece. It is large enough to need few calls, and small enough to be fair to other clients.
 const PIECE: u64 = 2 * 1024 * 1024;
 
-/// A body for hyper. Dropping it in the middle is how a client that leaves is noticed.
+/// A response body for hyper. If it is dropped before its end, the client has disconnected.
 pub(super) struct ReplyBody {
     source: Source,
     segments: Segments,
@@ -57,9 +57,9 @@ impl ReplyBody {
         body
     }
 
-    /// The next piece of a stored object or download that lies in memory or in the page cache.
+    /// Returns the next piece of an object or download if it is in memory or in the page cache.
     fn ready_piece(&mut self, range: Range<u64>) -> Option<Bytes> {
-        // Short answers read the clock once.
+        // Reuse the request's start time for the first piece, so that short responses read the clock only once.
         let now = || match self.meter.bytes() {
             0 => self.meter.started(),
             _ => self.meter.client().service.clock.now(),
@@ -113,15 +113,15 @@ impl ReplyBody {
         let more_at_hand =
             matches!(self.source, Source::Stored(_)) && self.segments.remaining().is_some_and(|rest| rest > 0);
         self.meter.client().outbox.expect_more(more_at_hand);
-        // hyper does not ask again when it has got what Content-Length says.
+        // hyper does not poll again once it has received `Content-Length` bytes.
         if self.segments.remaining() == Some(0) {
             self.meter.complete();
         }
         Poll::Ready(Some(Ok(Frame::data(bytes))))
     }
 
-    /// Breaks off, at the next call: with the error hyper forgets what it has not sent yet, which may be the head. When it hears that there is
-    /// nothing new for a moment, it sends that.
+    /// Aborts the response on the next poll. On an error, hyper discards unsent data, which can include the headers.
+    /// Returning `Pending` first makes hyper flush that data.
     fn fail(&mut self, fault: Fault, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
         self.meter.failed(&fault);
         self.source = Source::Failed(fault);
@@ -135,7 +135,7 @@ async fn follow(mut reader: Box<Reader>, range: Range<u64>) -> (Source, Result<O
     (Source::Growing(reader), next)
 }
 
-/// A stored object turned out to be damaged: the rest of the answer comes from upstream, if that still has this version.
+/// Continues a response from upstream after the cached object proved unusable, if upstream still has the same version.
 async fn rescue(
     proxy: Proxy,
     stored: Stored,

@@ -1,5 +1,5 @@
-//! Connections of clients, with their permissions and limits. `proxy::target` reads what a request names, and [`Proxy`] answers it; here the answer
-//! becomes bytes on a connection.
+//! Accepts client connections and enforces their permissions and limits. `proxy::target` parses the request target,
+//! [`Proxy`] produces the response, and this module writes it to the connection.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -43,29 +43,29 @@ use crate::proxy::{Caller, Content, LineRef, Proxy, Reply};
 use crate::repository::Configured;
 use crate::telemetry::{Outcome, Subject, Telemetry};
 
-/// Client connections at the same time.
+/// Maximum number of concurrent client connections.
 const CONNECTIONS_MAX: usize = 8192;
 
-/// A client that takes nothing of its answer for so long is gone, or has forgotten it. Mirrors themselves wait a minute or a few.
+/// A connection is closed if the client reads nothing for this long. Mirrors typically allow one to a few minutes.
 const UNREAD_MAX: Duration = Duration::from_secs(600);
 
-/// When the node stops, who has connected and not asked yet has this long to do so.
+/// How long a client that has connected but sent no request can still send one during shutdown.
 const LAST_CHANCE: Duration = Duration::from_secs(2);
 
-/// Bytes of a request head.
+/// Maximum size of a request's headers, in bytes.
 pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) const HEADERS_MAX: usize = 64;
 
-/// The client at the other end of a connection. Answers share this, not the listener itself: a count that all connections keep
-/// would go from core to core with each answer.
+/// The state of one client connection. Responses hold a reference to this instead of the service, because a reference
+/// count shared by all connections would bounce between CPU cores.
 pub(super) struct Client {
     pub(super) service: Arc<ClientService>,
     pub(super) address: IpAddr,
     pub(super) caller: Caller,
-    /// The node's address that it has used.
+    /// The node's address on this connection.
     pub(super) local: Option<SocketAddr>,
-    /// The address that it has asked for, perhaps another machine's.
+    /// The client's original destination, which is another machine if a firewall redirected the connection.
     pub(super) destination: Option<IpAddr>,
     pub(super) permitted: bool,
     pub(super) outbox: Outbox,
@@ -74,14 +74,14 @@ pub(super) struct Client {
 
 type Answered = Result<Response<ReplyBody>, Infallible>;
 
-/// An answer, or the work on one. The work is boxed: hyper moves what it is given.
+/// A ready response or a future that produces one. The future is boxed because hyper moves it.
 pub(super) type Answering = Either<future::Ready<Answered>, BoxFuture<'static, Answered>>;
 
-/// Marks an error of this node: another server may still answer the request.
+/// Marks a response as an error from this node, so another server may still be able to handle the request.
 #[derive(Clone)]
 pub(super) struct Failed;
 
-/// All that answering needs.
+/// The shared state needed to serve client requests.
 pub struct ClientService {
     pub proxy: Proxy,
     pub repos: Arc<Configured>,
@@ -95,7 +95,7 @@ pub struct ClientService {
 }
 
 impl ClientService {
-    /// Serves connections until `stop` says so and those in progress have finished their answers.
+    /// Serves connections until `stop` is set and the responses in progress have finished.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: watch::Receiver<bool>) {
         self.serve_crowd(Crowd::new(CONNECTIONS_MAX), listener, stop).await;
     }
@@ -122,7 +122,7 @@ impl ClientService {
                     });
                 }
                 Err(error) => {
-                    // Out of file descriptors or memory: those in use come free by and by; a loop would only burn.
+                    // The node has probably run out of file descriptors or memory. Back off instead of spinning.
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -148,7 +148,7 @@ impl ClientService {
         let _ = stream.set_nodelay(true);
         let socket = SockRef::from(&stream);
         let _ = socket.set_tcp_user_timeout(Some(UNREAD_MAX));
-        // So it is noticed, too, when the other end of a tunnel has vanished.
+        // Keepalive also detects a tunnel whose client has disappeared.
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(UNREAD_MAX));
         let (local, destination) = (stream.local_addr().ok(), net::destination(&stream));
         let mut stream = SendfileStream::new(stream);
@@ -158,8 +158,8 @@ impl ClientService {
         let news = stop.clone();
         let mut stopped = std::pin::pin!(coop::unconstrained(stopped(&mut stop)));
         let (mut listening, mut told) = (false, false);
-        // The stop is asked once, which leaves this task's waker with it, and again when there is news of it: to ask at every
-        // turn is a measurable part of an answer from memory.
+        // Poll the stop signal once to register the waker, and again only when it has changed. Polling it on every
+        // wake-up measurably slows memory hits.
         let mut is_to_stop = |cx: &mut Context<'_>| {
             if !told && (!listening || news.has_changed().unwrap_or(true)) {
                 listening = true;
@@ -231,7 +231,7 @@ impl Client {
         Arc::new(Self { service, address, caller, local, destination, permitted, outbox, is_active })
     }
 
-    /// It has asked for something: when the node stops, it is not waited for.
+    /// Records that the client has sent a request, so that shutdown does not wait for `LAST_CHANCE`.
     pub(super) fn mark_active(&self) {
         self.is_active.store(true, Ordering::Relaxed);
     }
@@ -245,7 +245,7 @@ impl Client {
         Either::Right(Box::pin(async move { Ok(client.answer_in_time(request).await) }))
     }
 
-    /// A hit in the table of hot objects needs no future of its own.
+    /// Serves a hot object synchronously, without allocating a future.
     pub(super) fn answer_at_once(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Response<ReplyBody>> {
         let line = LineRef::of(request.method(), request.uri(), request.headers()).filter(|_| self.permitted)?;
         let now = self.service.clock.now();
@@ -270,7 +270,7 @@ impl Client {
     pub(super) fn meter<B>(self: &Arc<Self>, request: &Request<B>) -> Meter {
         let field = |name| request.headers().get(name).cloned();
         let mut meter = Meter::start(self, self.service.clock.now(), request.method(), field);
-        // The log also has addresses that name nothing: people look there for mistyped ones.
+        // Log even targets that cannot be parsed, because administrators search the access log for mistyped URLs.
         meter.names(What::Text(request.uri().to_string()), Subject::Other);
         meter
     }
@@ -291,14 +291,15 @@ impl Client {
             reply.content = Content::Empty;
         }
         if is_connect && !reply.status.is_success() {
-            // Further bytes were meant for the tunnel and are not to be read as requests.
+            // Close the connection so that data meant for the tunnel is not parsed as further requests.
             reply.fields.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         (reply, meter)
     }
 }
 
-/// The URL without its user, and what this is as a field. So apt asks a proxy for a repository with a password.
+/// Moves the credentials in a URL into an `Authorization` value. apt puts a repository's password in the URL when it
+/// uses a proxy.
 fn take_user(uri: &Uri) -> Option<(Uri, HeaderValue)> {
     let (user, host) = uri.authority()?.as_str().rsplit_once('@')?;
     let colon = if user.contains(':') { "" } else { ":" };
@@ -312,7 +313,8 @@ pub(super) fn respond(reply: Reply, mut meter: Meter, names_keep_alive: bool) ->
     meter.answered(&reply);
     let mut response = Response::new(ReplyBody::new(reply.content, meter));
     if reply.outcome == Outcome::Tunnel {
-        // After any other phrase librepo takes these fields for the file's own, and refuses the redirect that follows.
+        // With any other reason phrase, librepo treats these headers as the file's own and rejects a following
+        // redirect.
         response.extensions_mut().insert(ReasonPhrase::from_static(b"Connection established"));
     }
     if matches!(reply.outcome, Outcome::Error | Outcome::Denied) {
@@ -330,13 +332,13 @@ pub(super) fn names_keep_alive(fields: &HeaderMap) -> bool {
     needs_keep_alive_field(|name| fields.get(name).map(HeaderValue::as_bytes))
 }
 
-/// Is it a client that needs to be told that a connection is kept? For the others the field would only cost.
+/// Returns whether the client needs an explicit `Connection: keep-alive`. Other clients are spared the extra header.
 pub(super) fn needs_keep_alive_field<'a>(field: impl Fn(HeaderName) -> Option<&'a [u8]>) -> bool {
     field(USER_AGENT).and_then(client_of).is_some_and(|client| client.needs_keep_alive) && field(CONNECTION).is_none()
 }
 
 async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // An error means that the daemon itself is gone.
+    // An error means that the daemon has dropped the sender, which also counts as a stop.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 

@@ -1,5 +1,5 @@
-//! The places for client connections. When all are taken, those that idle have to leave soon, and whoever gets no place is told so: a client
-//! that hears nothing cannot go elsewhere.
+//! Limits the number of client connections. At the limit, idle connections are closed sooner. A client that still gets
+//! no slot receives a 503, so that it can try another server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,20 +9,20 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// A request head must arrive within this time, and an idle connection is closed after it.
+/// Timeout for receiving a request's headers, which is also the idle timeout.
 pub(super) const HEAD_PATIENCE: Duration = Duration::from_secs(60);
 
-/// The same while all places are taken. Idle connections look so often whether they are.
+/// The idle timeout while all slots are taken. Idle connections also check for that condition at this interval.
 pub(super) const CROWDED_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long a new connection waits for a place, and how many do at the same time; more wait in the kernel's queue.
+/// How long a new connection waits for a slot. Beyond `WAITING_MAX`, connections stay in the kernel's accept queue.
 const WAIT: Duration = Duration::from_secs(10);
 const WAITING_MAX: usize = 1024;
 
-/// A client that is turned away has this long to listen.
+/// Timeout for sending the 503 response to a rejected client.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// Cheap to clone.
+/// The limiter for client connections. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Crowd {
     places: Arc<Semaphore>,
@@ -36,43 +36,43 @@ impl Crowd {
         Self { places, places_max, waiting }
     }
 
-    /// How long a connection may idle now.
+    /// Returns the current idle timeout.
     pub(super) fn patience(&self) -> Duration {
         if self.places.available_permits() == 0 { CROWDED_PATIENCE } else { HEAD_PATIENCE }
     }
 
-    /// To be had before a connection is accepted.
+    /// Reserves a position in the waiting queue. Call this before accepting a connection.
     pub(super) async fn line_up(&self) -> Option<OwnedSemaphorePermit> {
         self.waiting.clone().acquire_owned().await.ok()
     }
 
-    /// A place for an accepted connection; `None` when nobody has left one for long.
+    /// Waits for a connection slot. Returns `None` if none becomes free within `WAIT`.
     pub(super) async fn enter(&self, in_line: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
         let place = timeout(WAIT, self.places.clone().acquire_owned()).await;
         drop(in_line);
         place.ok()?.ok()
     }
 
-    /// Waits until all connections have ended, also those that were accepted a moment ago and have no place yet.
+    /// Waits until all connections have ended, including accepted ones that are still waiting for a slot.
     pub(super) async fn disperse(&self) {
         let all = |places: usize| u32::try_from(places).unwrap_or(u32::MAX);
         let _nobody_waits = self.waiting.acquire_many(all(WAITING_MAX)).await;
         let _ = self.places.acquire_many(all(self.places_max)).await;
     }
 
-    /// Why a client gets no place.
+    /// Returns the message for a rejected client.
     pub(super) fn reason(&self) -> String {
         format!("all {} client connections of this node are in use", self.places_max)
     }
 
-    /// Says so to the client, and goes.
+    /// Sends a 503 response and closes the connection.
     pub(super) async fn turn_away(&self, mut stream: TcpStream) {
         let text = format!("Service Unavailable\n\n{}. Try again, or use another node.\n", self.reason());
         let head =
             "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 10\r\nConnection: close\r\nContent-Type: text/plain\r\n";
         let answer = format!("{head}Content-Length: {}\r\n\r\n{text}", text.len());
         let talk = async {
-            // Unread bytes would take the answer with them when the connection is closed.
+            // Read the request first. Closing with unread input would reset the connection and discard the response.
             let _ = stream.read(&mut [0; 4096]).await;
             stream.write_all(answer.as_bytes()).await?;
             stream.shutdown().await

@@ -1,5 +1,5 @@
-//! Server-sent events for open pages. A snapshot is made once for all listeners; a slow one
-//! slowly gets the latest one next, and nothing piles up.
+//! Server-sent events for the web UI. Each snapshot is rendered once for all listeners. A slow listener skips to the
+//! latest snapshot, so events never queue up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Listeners at the same time; more are told to come later.
+/// Maximum number of concurrent listeners. Further requests receive a 503.
 const LISTENERS_MAX: usize = 64;
 
-/// A sign of life when there is no news for so long: proxies and browsers take silence for the end.
+/// Interval of keep-alive comments, which stop proxies and browsers from closing a silent stream.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
-/// The listeners of a node.
+/// Broadcasts events to the listeners of a node.
 #[derive(Debug)]
 pub struct Events {
     seats: Arc<Semaphore>,
@@ -29,7 +29,7 @@ enum News {
     Over,
 }
 
-/// A listener between two events.
+/// The state of one event stream.
 struct Listener {
     first: Option<Bytes>,
     news: watch::Receiver<News>,
@@ -43,24 +43,24 @@ impl Default for Events {
 }
 
 impl Events {
-    /// Tells all listeners; nothing is made when there are none.
+    /// Sends an event to all listeners. `json` is not called if there are none.
     pub fn tell(&self, json: impl FnOnce() -> String) {
         if self.listeners() > 0 {
             self.latest.send_replace(News::Event(event(&json())));
         }
     }
 
-    /// All listening ends, for good.
+    /// Ends all event streams and rejects new listeners.
     pub fn close(&self) {
         self.latest.send_replace(News::Over);
     }
 
-    /// How many listen.
+    /// Returns the number of listeners.
     pub fn listeners(&self) -> usize {
         self.latest.receiver_count()
     }
 
-    /// The events from now on, the first of them at once; `None` when too many listen already, or when it is over.
+    /// Returns an event stream that starts with `json`. Returns `None` at the listener limit or after `close`.
     pub(super) fn listen(&self, json: impl FnOnce() -> String) -> Option<BoxStream<'static, Bytes>> {
         let seat = self.seats.clone().try_acquire_owned().ok()?;
         let news = self.latest.subscribe();
@@ -87,7 +87,7 @@ async fn next(mut listener: Listener) -> Option<(Bytes, Listener)> {
     Some((text, listener))
 }
 
-/// JSON has no bare line ends, so one line of data carries it.
+/// Formats an event. Compact JSON contains no line breaks, so a single `data` line is enough.
 fn event(json: &str) -> Bytes {
     format!("data: {json}\n\n").into()
 }

@@ -1,9 +1,10 @@
-//! The fast path of a connection: plain requests for what is hot are answered before hyper has seen them.
+//! Serves simple requests for hot objects without going through hyper.
 //!
-//! An answer here is a look at the request, at the short cut that its line has (`proxy/shortcut.rs`), and two writes: a head
-//! that has been written once, and the object by `sendfile`. Nothing is kept for a connection between two requests.
-//! Any request that is not that simple ends the fast path: hyper gets the connection with all that has not been answered, byte for
-//! byte, and keeps it. So nothing is understood here that hyper would have to understand the same way.
+//! A response needs only a lookup of the request line (`proxy/shortcut.rs`) and two writes: the pre-rendered headers,
+//! and the object with `sendfile`. An idle connection holds no buffer.
+//!
+//! Any other request ends the fast path. hyper then takes over the connection permanently, with all unhandled bytes
+//! unchanged, so the two parsers never have to agree on anything complex.
 
 use std::future::Future;
 use std::io::{self, IoSlice, Write};
@@ -28,36 +29,37 @@ use crate::os::sendfile::SendfileStream;
 use crate::proxy::{AtOnce, LineRef};
 use crate::store::{Blob, Ready};
 
-/// Bytes read at once. Longer heads are hyper's.
+/// Size of the read buffer. Requests with longer headers go to hyper.
 const INPUT_MAX: usize = 4096;
 
-/// Fields of a request; those of package managers have a handful.
+/// Maximum number of request headers on the fast path. Package managers send only a few.
 const FIELDS_MAX: usize = 16;
 
-/// Larger objects are hyper's: they are sent in pieces, between which others have their turn.
+/// Maximum object size on the fast path. hyper sends larger objects in pieces, so that other connections can run in
+/// between.
 const OBJECT_MAX: u64 = 256 * 1024;
 
 /// A connection on the fast path.
 pub(super) struct FastPath<'a> {
     client: &'a Arc<Client>,
     stream: &'a mut SendfileStream,
-    /// A request that has not come whole, or that comes after the answer which is being sent.
+    /// Input that has not been handled yet: an incomplete request, or requests pipelined after the current one.
     unread: Vec<u8>,
     sending: Option<Sending>,
     date: HttpDate,
     patience: IdleTimer,
 }
 
-/// How it ends.
+/// The reason why the fast path ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// There is nobody to answer any more.
+    /// The connection has closed, failed or timed out.
     Closed,
-    /// The next requests are hyper's.
+    /// hyper handles all further requests.
     PassedToHyper,
 }
 
-/// An answer that the socket does not take all of at once.
+/// A response that could not be written to the socket in one call.
 struct Sending {
     head: Bytes,
     body: Bytes,
@@ -66,11 +68,11 @@ struct Sending {
     _blob: Arc<Blob>,
 }
 
-/// The end of the waiting for a client's next request.
+/// The idle timeout of a connection.
 struct IdleTimer {
     crowd: Crowd,
     idle_since: Timestamp,
-    /// Armed once, and again when it fires too early: to arm it with each request is a measurable part of an answer.
+    /// Rearmed only when it fires early, because rearming it for every request measurably slows responses.
     timer: Pin<Box<Sleep>>,
     is_armed: bool,
 }
@@ -90,18 +92,18 @@ impl<'a> FastPath<'a> {
         Self { client, stream, unread: Vec::new(), sending: None, date: HttpDate::default(), patience }
     }
 
-    /// Is no answer half sent?
+    /// Returns whether no response is partly sent.
     pub(super) fn is_between_answers(&self) -> bool {
         self.sending.is_none()
     }
 
-    /// Gives the connection to hyper, with what has been read and not answered.
+    /// Hands the connection to hyper, together with the unhandled input.
     pub(super) fn pass_to_hyper(&mut self) -> End {
         self.stream.give_back(std::mem::take(&mut self.unread));
         End::PassedToHyper
     }
 
-    /// Answers what it can; ready when that is over.
+    /// Serves requests. Returns `Ready` when the fast path ends.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         let end = self.serve(cx);
         if end.is_pending() && self.sending.is_none() {
@@ -218,7 +220,7 @@ impl<'a> FastPath<'a> {
         }
     }
 
-    /// The part of the head that no two answers share.
+    /// Writes the headers that differ between responses into `into`, and returns the written part.
     fn variable_head<'b>(
         &mut self,
         into: &'b mut [u8],
@@ -264,7 +266,7 @@ impl IdleTimer {
                 return Poll::Ready(());
             };
             self.timer.as_mut().reset(Instant::now() + rest.min(CROWDED_PATIENCE));
-            // It is to know whom to wake, however much this task has done in its turn.
+            // Bypass the cooperative budget, so that the timer always registers this task's waker.
             let mut timer = coop::unconstrained(self.timer.as_mut());
             self.is_armed = Pin::new(&mut timer).poll(cx).is_pending();
         }
@@ -272,7 +274,7 @@ impl IdleTimer {
     }
 }
 
-/// A request that a short cut may be known for.
+/// A request that is simple enough for the fast path.
 struct Plain<'h, 'b> {
     line: LineRef<'b>,
     fields: &'h [Header<'b>],
@@ -280,7 +282,8 @@ struct Plain<'h, 'b> {
 }
 
 impl<'h, 'b> Plain<'h, 'b> {
-    /// With its length. Nothing where it is not plain, or no request at all: that is for hyper to say.
+    /// Parses a request and returns it with its length. Returns `None` for a complex or invalid request, which hyper
+    /// must handle.
     fn read(input: &'b [u8], space: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
         let mut request = httparse::Request::new(&mut []);
         let len = match request.parse_with_uninit_headers(input, space).ok()? {
@@ -303,7 +306,7 @@ fn find<'b>(fields: &[Header<'b>], name: &str) -> Option<&'b [u8]> {
     fields.iter().find(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
 }
 
-/// The part of a head that is always the same, as hyper would write it.
+/// Renders the status line and the constant headers exactly as hyper would.
 fn fixed_head(fields: &HeaderMap, length: u64) -> Box<[u8]> {
     let mut text = b"HTTP/1.1 200 OK\r\n".to_vec();
     for (name, value) in fields.iter().filter(|(name, _)| *name != CONTENT_LENGTH) {

@@ -1,4 +1,4 @@
-//! Counts one answer and writes its line in the access log when it has ended, however it ends.
+//! Records the metrics and the access log line of a response, whether it completes, fails or is aborted.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::os::clock::Timestamp;
 use crate::proxy::{AtOnce, Reply, Shortcut};
 use crate::telemetry::{Origin, Outcome, Record, Subject};
 
-/// One request and its answer.
+/// Tracks one request, and records it when dropped.
 pub(super) struct Meter {
     client: Arc<Client>,
     started: Timestamp,
@@ -32,12 +32,12 @@ pub(super) struct Meter {
 #[derive(Debug)]
 pub(super) enum What {
     Url(Url),
-    /// The subject as a short cut has it.
+    /// The URL is taken from a fast path entry, which avoids copying it.
     Known(Arc<Shortcut>),
     Text(String),
 }
 
-/// Details that only the access log needs; not gathered without one.
+/// Details that are collected only if the access log is enabled.
 #[derive(Debug, Default)]
 struct ForLine {
     user_agent: Option<HeaderValue>,
@@ -47,7 +47,7 @@ struct ForLine {
 }
 
 impl Meter {
-    /// `field` finds one of the request's.
+    /// Starts tracking a request. `field` looks up a request header.
     pub(super) fn start(
         client: &Arc<Client>,
         started: Timestamp,
@@ -90,7 +90,7 @@ impl Meter {
 
     pub(super) fn answered(&mut self, reply: &Reply) {
         self.status = reply.status;
-        // Clients try names that may not exist. What upstream does not have, no cache can have.
+        // Clients probe for files that may not exist. No cache could hold those, so they do not count as misses.
         let is_absent = matches!(reply.status, StatusCode::NOT_FOUND | StatusCode::GONE);
         self.outcome = if is_absent && reply.outcome == Outcome::Miss { Outcome::Pass } else { reply.outcome };
         if let Some(line) = &mut self.line {
@@ -99,7 +99,7 @@ impl Meter {
         }
     }
 
-    /// It is answered as the short cut says.
+    /// Records that the request is served from a fast path entry.
     pub(super) fn short_cut(&mut self, found: &AtOnce) {
         self.names(What::Known(found.shortcut.clone()), found.shortcut.class.into());
         self.outcome = found.shortcut.outcome;
@@ -124,22 +124,22 @@ impl Meter {
         self.what.as_str()
     }
 
-    /// Returns the client that gets the answer.
+    /// Returns the client that receives the response.
     pub(super) fn client(&self) -> &Client {
         &self.client
     }
 
-    /// When it was asked for.
+    /// Returns the time at which the request started.
     pub(super) fn started(&self) -> Timestamp {
         self.started
     }
 
-    /// Bytes of the body so far.
+    /// Returns the number of body bytes sent so far.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The answer has been given whole.
+    /// Records that the response was sent completely.
     pub(super) fn complete(&mut self) {
         self.ended = true;
     }

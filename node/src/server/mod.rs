@@ -1,4 +1,5 @@
-//! The servers for clients and peers: they read requests and write answers, and do not look into the store.
+//! The servers for clients and peers. They parse requests and write responses, and leave caching decisions to other
+//! modules.
 
 mod assets;
 mod body;

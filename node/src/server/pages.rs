@@ -1,4 +1,4 @@
-//! The node's own pages under `/-/`, and the same with a few verbs more over the control socket.
+//! Serves the node's own pages and API under `/-/`. The control socket uses the same routes, plus administrative ones.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,74 +23,75 @@ use crate::repository::metalink::Version;
 use crate::telemetry::history::{Series, Span, Sums};
 use crate::telemetry::status::{Drain, Health, Import, Lookup, Prefetch, Purged, Status, Verify, Why};
 
-/// The pages' requests to the node.
+/// The node operations that the web UI and the API use.
 pub trait Operations: Send + Sync {
     fn status(&self) -> Status;
     fn health(&self) -> Health;
     fn metrics(&self) -> String;
     fn now(&self) -> Timestamp;
-    /// Asks the other nodes how they are, for what follows; takes a fraction of a second at most.
+    /// Refreshes the status of the other nodes. Takes at most a fraction of a second.
     fn look(&self) -> BoxFuture<'_, ()>;
-    /// Rates of the site's traffic up to now.
+    /// Returns the site's traffic rates over a time span that ends now.
     fn series(&self, span: Span) -> BoxFuture<'_, Series>;
-    /// The end of the last hour's rates.
+    /// Returns the most recent traffic rates in the one-hour series.
     fn recent(&self) -> Series;
-    /// The site's traffic by the hour, the latest first.
+    /// Returns the site's traffic per hour, newest first.
     fn hours(&self) -> Vec<(Timestamp, Sums)>;
-    /// Returns the events for open pages.
+    /// Returns the event broadcaster for the web UI.
     fn events(&self) -> &Events;
-    /// The live nodes at the addresses at which they serve clients, the least loaded first; `None` is this one. Of nodes about
-    /// equally loaded each `client`, any number that tells clients apart, gets others first.
+    /// Returns the client addresses of the nodes that are up, least loaded first. `None` stands for this node. `client`
+    /// identifies the client and varies the order of similarly loaded nodes.
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>>;
-    /// The same in an order that each client keeps as long as the site stays as it is, with as many clients for each node.
+    /// Like `nodes`, but the order is stable while the site is unchanged, and spreads clients evenly over the nodes.
     fn nodes_for_new(&self, client: u64) -> Vec<Option<SocketAddr>>;
-    /// Does this node get anything from this URL's host?
+    /// Returns whether this node can reach the URL's host.
     fn reaches<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool>;
-    /// The repository whose mirrors the list at this URL names, with the mirrors if they can be had.
+    /// Returns the repository for the mirror list at this URL, loading its mirrors if possible.
     fn follow<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>>;
-    /// Sees to it that a repository's list is of this moment, as far as that does not take long.
+    /// Refreshes a repository's mirror list, waiting only briefly.
     fn freshen<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()>;
-    /// The version of a file that clients get now, as far as that is soon known.
+    /// Returns the version of a file that clients currently receive, if it can be determined quickly.
     fn version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<Version>>;
-    /// A client has asked for the root of trust of the repository that this list names, as dnf would ask for the list.
+    /// Reports a client's request for top-level metadata to the mirror list server, as dnf's own list request would.
     fn count(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>);
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>>;
-    /// Looks for files that people mean by this, a package, a file or a URL, and says what became of them.
+    /// Finds the files that match a package name, file name or URL, and reports how they were served.
     fn why(&self, name: String) -> BoxFuture<'_, Result<Why, Fault>>;
-    /// Returns the URLs under which Squid is to store these, where they differ.
+    /// Returns the Squid store ID for each URL, or `None` if it is the URL itself.
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
-    /// Forgets a URL, or all that begin with it, at all live nodes; says what went.
+    /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<Purged, Fault>>;
-    /// Begins to read everything that is stored, unless that is under way; says how far it has come.
+    /// Starts verifying all cached objects, unless that is already running. Returns the progress.
     fn begin_verify(&self) -> Verify;
-    /// How far that has come, if it ever began.
+    /// Returns the progress of the verification, or `None` if none was started.
     fn verify(&self) -> Option<Verify>;
-    /// The helper is to look for what is new now, and to fetch what is wanted; says at how many rounds that will have been done.
+    /// Triggers the prefetcher. Returns the round count at which the triggered work will be complete.
     fn call_helper(&self) -> u64;
-    /// Returns the packages that the helper wants, the most important first.
+    /// Returns the packages that the prefetcher has selected, most important first.
     fn prefetches(&self) -> Vec<Prefetch>;
-    /// Begins to take packages from a folder of this machine, unless that is under way; says how far it has come.
+    /// Starts importing packages from a local directory, unless an import is already running. Returns the progress.
     fn begin_import(&self, folder: String) -> Import;
-    /// How far that has come, if it ever began.
+    /// Returns the progress of the import, or `None` if none was started.
     fn import(&self) -> Option<Import>;
-    /// Begins to hand over what only this node has, unless that is under way; says how far it has come.
+    /// Starts handing over the objects that only this node holds, unless a drain is already running. Returns the
+    /// progress.
     fn begin_drain(&self) -> Drain;
-    /// How far that has come; `None` when the node is not leaving.
+    /// Returns the progress of the drain, or `None` if the node is not draining.
     fn drain(&self) -> Option<Drain>;
-    /// The node stays after all.
+    /// Cancels a drain that is in progress.
     fn end_drain(&self);
 }
 
-/// The reader of a page.
+/// The origin of a request, which determines its permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reader<'a> {
-    /// At the control socket: only there things can be changed.
+    /// A user of the control socket. Only these requests can make changes.
     Operator,
-    /// A client, who has reached this node as this `HOST:PORT`.
+    /// A network client that reached this node at this `HOST:PORT`.
     Client(&'a str),
 }
 
-/// Answers a page.
+/// Serves a page or an API endpoint.
 pub async fn answer(operations: &dyn Operations, method: &Method, path: &str, reader: Reader<'_>) -> Response<Bytes> {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let reads = method == Method::GET || method == Method::HEAD;
@@ -156,10 +157,10 @@ pub async fn answer(operations: &dyn Operations, method: &Method, path: &str, re
     }
 }
 
-/// The path at which a page listens.
+/// The path of the event stream.
 pub(super) const EVENTS: &str = "/-/api/events";
 
-/// The head and the body of what an open page is told; there is no body when it cannot listen.
+/// Returns the response and the event stream for the web UI. There is no stream if the request is rejected.
 pub(super) fn listen(
     operations: &dyn Operations,
     method: &Method,
@@ -180,7 +181,7 @@ pub(super) fn listen(
     }
 }
 
-/// Returns the node's present state for an open page, as JSON.
+/// Returns the node's current state for the web UI, as JSON.
 pub fn snapshot(operations: &dyn Operations) -> String {
     with_view(operations, |view| page::event(view, &operations.recent()))
 }
@@ -190,10 +191,10 @@ fn with_view(operations: &dyn Operations, show: impl FnOnce(&View<'_>) -> String
     show(&View { status: &status, health: &health, hours: &hours, now: operations.now() })
 }
 
-/// Characters that may stand as they are in the query of a control request.
+/// The percent-encoding set for control request queries. It leaves only letters, digits and `-._/:` unescaped.
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'/').remove(b':');
 
-/// For the query of a control request.
+/// Percent-encodes text for the query of a control request.
 pub fn encoded(text: &str) -> String {
     utf8_percent_encode(text, PLAIN).to_string()
 }
@@ -227,7 +228,7 @@ fn json<T: serde::Serialize>(value: &T) -> Response<Bytes> {
     }
 }
 
-/// A text of the node itself. As a page it may load and run only what this node has, and be part of no other page.
+/// Builds a response with security headers. A page can load resources only from this node and cannot be framed.
 pub(super) fn text(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
@@ -242,7 +243,7 @@ pub(super) fn text(status: StatusCode, kind: &'static str, body: impl Into<Bytes
     response
 }
 
-/// The answer to a method that is not among those that a page has.
+/// Builds a 405 response that lists the allowed methods.
 pub(super) fn only(methods: &'static str, body: &'static str) -> Response<Bytes> {
     let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "text/plain", body);
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
@@ -266,7 +267,7 @@ pub(super) mod tests {
         }
     }
 
-    /// A node that counts what it is told to do.
+    /// A fake node that counts the requests that would change its state.
     #[derive(Default)]
     pub(in crate::server) struct Fake {
         health: Health,

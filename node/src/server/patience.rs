@@ -1,6 +1,6 @@
-//! How long a client may take over the head of a request. hyper starts its timer anew with each request; arming the
-//! runtime's timer as often is a measurable part of an answer from memory. Here each connection arms one timer, and the
-//! deadline is looked at again when that fires: it comes sooner when others wait for a place.
+//! The timeout for a request's headers. hyper restarts its timer for every request, and rearming a runtime timer that
+//! often measurably slows memory hits. Each connection therefore has one timer and rechecks the deadline when it fires.
+//! The deadline is shorter while the node is at its connection limit.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use tokio::time::Sleep;
 
 use super::crowd::{CROWDED_PATIENCE, Crowd, HEAD_PATIENCE};
 
-/// The timer of one connection. It serves one wait at a time.
+/// The timer of one connection. It supports only one wait at a time.
 #[derive(Clone)]
 pub(super) struct HeadTimer {
     sleep: Arc<Mutex<Pin<Box<Sleep>>>>,

@@ -1,8 +1,8 @@
-//! Answers the other nodes of the site from what is stored or being downloaded here, **never from upstream**, so that no
-//! question goes round in a circle.
+//! Serves peers from the cache or from downloads in progress. It **never contacts upstream**, so peer requests cannot
+//! loop.
 //!
-//! Gets a stream and makes no connection. What is sent of a stored object has been checked against its name; should it turn out to be
-//! damaged in the middle, the stream ends there, and the asker goes on elsewhere.
+//! The caller provides the stream. Cached bytes are verified before they are sent. If damage is found partway through,
+//! the stream ends and the peer continues from another source.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,22 +26,22 @@ use crate::os::clock::Clock;
 use crate::store::{Blob, Entry, ObjectId};
 use crate::telemetry::Telemetry;
 
-/// Bytes of a stored object that are handed to a stream at once.
+/// Maximum number of bytes of a cached object per write.
 const PIECE: u64 = 256 * 1024;
 
-/// Somebody who follows a download learns so often that only the download is waiting, not this node.
+/// Interval of the keep-alive messages that show a waiting peer that this node is still responsive.
 const ALIVE_EVERY: Duration = Duration::from_millis(50);
 
-/// How much is done for peers at the same time, and how long one of them is waited for.
+/// Concurrency limits and timeouts for peer transfers.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Transfers in all.
+    /// Maximum number of concurrent transfers in total.
     pub transfers: u32,
-    /// Transfers to one peer.
+    /// Maximum number of concurrent transfers to one peer.
     pub transfers_to_one: u32,
-    /// From the beginning of a stream to the end of the request.
+    /// Timeout for receiving the complete request.
     pub request: Duration,
-    /// For a peer to take the next `PIECE`.
+    /// Timeout for writing one `PIECE` to the peer.
     pub stall: Duration,
 }
 
@@ -55,21 +55,21 @@ impl Default for Limits {
 /// How a transfer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
-    /// All that was asked for has been handed to the stream.
+    /// All requested data was written to the stream.
     Sent,
-    /// There was nothing to send.
+    /// This node does not have the object.
     NotHere,
-    /// There is too much to do already.
+    /// A transfer limit was reached.
     Busy,
-    /// No request that makes sense, or none in time.
+    /// The request was invalid or did not arrive in time.
     BadRequest,
-    /// The peer left or did not take what it had asked for.
+    /// The peer disconnected or stopped reading.
     Left,
-    /// The stored object is damaged, or the download that was followed broke off.
+    /// The cached object is damaged, or the download being forwarded failed.
     BrokenOff,
 }
 
-/// See the module head. Cheap to clone.
+/// Serves objects to the other nodes of the site. Cheap to clone.
 #[derive(Clone)]
 pub struct PeerService(Arc<Inner>);
 
@@ -81,7 +81,7 @@ struct Inner {
     under_way: Mutex<UnderWay>,
 }
 
-/// Transfers at this moment.
+/// The number of transfers in progress, in total and per peer.
 #[derive(Default)]
 struct UnderWay {
     all: u32,
@@ -93,7 +93,7 @@ impl PeerService {
         Self(Arc::new(Inner { fetcher, telemetry, clock, limits, under_way: Mutex::default() }))
     }
 
-    /// Answers one request of `peer`, whose tag has been read. May be dropped at any time.
+    /// Serves one request from `peer` after the stream's tag has been read. The future can be cancelled at any time.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> Ended {
         let mut talk = Talk { stream, service: self };
         let ended = self.hear_and_answer(peer, &mut talk).await.unwrap_or(Ended::Left);
@@ -108,10 +108,11 @@ impl PeerService {
         peer: NodeId,
         talk: &mut Talk<'_, S>,
     ) -> io::Result<Ended> {
-        // Before anything is refused: a stream that is closed while the peer still writes to it looks broken to the peer, not busy.
+        // Read the request before refusing it. If the stream closed while the peer was writing, the node would appear
+        // broken rather than busy.
         let get = match timeout(self.0.limits.request, talk.request()).await {
             Ok(Ok(Some(get))) => get,
-            // A question of a later version.
+            // The request type was added in a later version.
             Ok(Ok(None)) => return talk.say_not_here().await,
             Ok(Err(_)) | Err(_) => return Ok(Ended::BadRequest),
         };
@@ -121,7 +122,7 @@ impl PeerService {
         }
     }
 
-    /// A place among the transfers, if there is one.
+    /// Reserves a transfer slot, or returns `None` if a limit is reached.
     fn enter(&self, peer: NodeId) -> Option<Place<'_>> {
         let limits = &self.0.limits;
         let mut under_way = self.under_way();
@@ -223,7 +224,7 @@ impl PeerService {
             let arrived = loop {
                 match timeout(ALIVE_EVERY, next.as_mut()).await {
                     Ok(arrived) => break arrived,
-                    // This is also how a peer that has left is noticed.
+                    // Sending the keep-alive also detects a peer that has disconnected.
                     Err(_) => talk.send(&piece_head(0)).await?,
                 }
             };
@@ -246,7 +247,7 @@ impl PeerService {
     }
 }
 
-/// Counts a transfer as long as it lasts.
+/// A transfer slot, released when dropped.
 struct Place<'a> {
     service: &'a PeerService,
     peer: NodeId,
@@ -265,14 +266,14 @@ impl Drop for Place<'_> {
     }
 }
 
-/// A stream of a peer, and how long it is waited for.
+/// A stream to a peer, whose writes time out according to the service's limits.
 struct Talk<'a, S> {
     stream: S,
     service: &'a PeerService,
 }
 
 impl<S: AsyncRead + Unpin> Talk<'_, S> {
-    /// The request; `None` when it is of a kind unknown to this version.
+    /// Reads the request. Returns `None` if this version does not know the request type.
     async fn request(&mut self) -> io::Result<Option<Get>> {
         let mut bytes = Vec::with_capacity(256);
         let mut stream = (&mut self.stream).take((HEADER_MAX + Get::BODY_MAX) as u64);
@@ -281,7 +282,7 @@ impl<S: AsyncRead + Unpin> Talk<'_, S> {
             if let Some(header) = header.filter(|header| bytes.len() >= header.head + header.body) {
                 return Get::decode(&bytes[..header.head + header.body]).map_err(io::Error::other);
             }
-            // Also the end of what a request may take.
+            // The read also returns 0 when the request exceeds its size limit.
             if stream.read_buf(&mut bytes).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

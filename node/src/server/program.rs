@@ -1,5 +1,5 @@
-//! This very program, for a machine that is to become a node: what runs, not what a later upgrade has put in its place. And the script that
-//! installs it, which is the one of a release, too.
+//! Serves the running binary and its install script, so that another machine can become a node. The running version is
+//! served even if an upgrade has replaced the file on disk. Releases use the same install script.
 
 use std::fs::File;
 use std::io;
@@ -19,17 +19,17 @@ use crate::os::tasks;
 const FOLDER: &str = "/-/program/";
 const SCRIPT: &str = "install";
 
-/// The facts that another machine has to know about the program before it runs it.
+/// The details that another machine needs to download and verify the binary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    /// The path at which the node hands it out.
+    /// The URL path at which the node serves the binary.
     pub path: String,
-    /// The processor that it is for, as `uname -m` calls it.
+    /// The CPU architecture, as printed by `uname -m`.
     pub machine: String,
     pub sha256: String,
 }
 
-/// The script that installs the program of the node at this `HOST:PORT`.
+/// Returns the script that installs the binary from the node at this `HOST:PORT`.
 pub fn script(Program { machine, sha256, .. }: &Program, node: &str) -> String {
     let from = format!("http://{node}{}", FOLDER.trim_end_matches('/'));
     let script = include_str!("../../../deploy/install.sh");
@@ -41,7 +41,7 @@ pub fn script_url(node: &str) -> String {
     format!("http://{node}{FOLDER}{SCRIPT}")
 }
 
-/// The file of this path, for who reaches the node at this `HOST:PORT`.
+/// Serves the binary or the install script. `node` is the `HOST:PORT` by which the client reached this node.
 pub(super) async fn answer(path: &str, node: &str) -> Option<Response<Bytes>> {
     let asked = path.strip_prefix(FOLDER)?;
     if asked == SCRIPT {
@@ -64,7 +64,7 @@ pub(super) async fn answer(path: &str, node: &str) -> Option<Response<Bytes>> {
     })
 }
 
-/// All of it is read for that, once.
+/// Describes the running binary. The first call reads the whole file to compute its SHA-256.
 pub(super) async fn describe() -> Result<Program, Fault> {
     static DIGEST: OnceCell<String> = OnceCell::const_new();
     let digest = || async {
@@ -80,7 +80,7 @@ pub(super) async fn describe() -> Result<Program, Fault> {
     Ok(Program { path: format!("{FOLDER}{}", name(&machine)), machine, sha256 })
 }
 
-/// The kernel lets nobody write to a program that runs, so that the mapping stays whole.
+/// Maps the running binary. The mapping is stable because the kernel forbids writes to a running executable.
 fn running() -> io::Result<Arc<Mapping>> {
     let file = File::open("/proc/self/exe")?;
     let len = file.metadata()?.len();

@@ -1,5 +1,6 @@
-//! Requests to web servers that a firewall has sent here: port 80, by DNAT or TPROXY. They look like requests to the node itself, a path and `Host`,
-//! which may be one more name of the node. So a server is believed in only where it is known not to be this node.
+//! Recognises port 80 requests that a firewall has redirected to the node with DNAT or TPROXY. They look like requests
+//! for the node itself, and their `Host` could be an alias of the node. A request is therefore attributed to another
+//! server only if that host is known not to be a node.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,28 +18,29 @@ use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
 use crate::upstream::{Answer, Hop, Patience, Request};
 
-/// Every node has this page. It is never looked for elsewhere: two nodes would ask each other for ever.
+/// The path used to probe whether a host is a node. Requests for it do not trigger a probe, or two nodes would probe
+/// each other forever.
 const HEALTH: &str = "/-/health";
 
-/// A client is not kept longer by the question whether a host is a node.
+/// Maximum time that a client waits for the probe.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// For so long its answer holds.
+/// How long a probe result is cached.
 const KNOWN_FOR: Duration = Duration::from_secs(3600);
 
 const HOSTS_MAX: usize = 1024;
 
-/// The addressee of a request.
+/// The server that a request is intended for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Meant {
     Node,
-    /// Another server, which has this URL.
+    /// The request is for this URL on another server.
     Server(Url),
-    /// It cannot be known now: the node, if the path means something there.
+    /// The target is currently unknown. The node handles the request itself if the path is valid on a node.
     Either(Url),
 }
 
-/// Hosts that have been asked whether they lead to a node, and what they said when.
+/// Caches, for each probed host, the time of the probe and whether the host is a node.
 #[derive(Clone)]
 pub struct Hosts(Arc<Cache<String, (Timestamp, bool)>>);
 
@@ -78,7 +80,7 @@ impl ClientService {
             return Some(is_node);
         }
         let asked = timeout(PATIENCE, self.ask(url, client)).await.ok().flatten();
-        // While it cannot be asked, it is what it was.
+        // If the probe fails, keep the previous result.
         let is_node = asked.or(known.map(|(_, is_node)| is_node))?;
         self.hosts.0.insert(url.host().to_owned(), (self.clock.now(), is_node));
         Some(is_node)
@@ -86,7 +88,7 @@ impl ClientService {
 
     async fn ask(&self, url: &Url, client: IpAddr) -> Option<bool> {
         let upstreams = &self.proxy.handles().upstreams;
-        // A reverse proxy asks from the address that its name leads to.
+        // A host that resolves to this machine or to the client, which is then a reverse proxy, refers to this node.
         let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_local(*address);
         if upstreams.addresses(url.host()).await.iter().any(is_near) {
             return Some(true);
@@ -96,7 +98,7 @@ impl ClientService {
             return None;
         }
         let (upstreams, hosts, clock) = (upstreams.clone(), self.hosts.clone(), self.clock.clone());
-        // An answer that is late for this request is there for the next.
+        // Probe in a separate task, so that a late result is still cached for the next request.
         let asking = tasks::spawn("ask a host whether it is a node", async move {
             let (host, fields) = (question.host().to_owned(), HeaderMap::new());
             let patience = Patience::OF_CLIENTS;
@@ -109,8 +111,8 @@ impl ClientService {
     }
 }
 
-/// The URL that a request names by its path and `Host`, if it is one at port 80: clients name any other port there. Only a node has paths with a
-/// server for HTTPS in them.
+/// Builds the URL from a request's path and `Host` header, if the port is 80. Paths under `/HTTPS//` are excluded,
+/// because only nodes have them.
 fn url_at_host(uri: &Uri, fields: &HeaderMap) -> Option<Url> {
     let is_any = |path: &&str| path.starts_with('/') && !path.starts_with("/HTTPS//");
     let path = uri.path_and_query().map(|path| path.as_str()).filter(is_any)?;
@@ -120,7 +122,7 @@ fn url_at_host(uri: &Uri, fields: &HeaderMap) -> Option<Url> {
     (uri.authority().is_none() && url.port() == 80).then_some(url)
 }
 
-/// Does a node answer so? A parent proxy's own refusal says nothing.
+/// Returns whether a health response comes from a node, or `None` if it may be an error from the parent proxy.
 async fn is_node(answer: Answer) -> Option<bool> {
     let is_refusal = answer.status.is_server_error() || matches!(answer.status.as_u16(), 403 | 407);
     let may_be_of_parent = is_refusal && matches!(answer.via, Hop::Parent(_));

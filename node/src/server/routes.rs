@@ -1,4 +1,4 @@
-//! Which part of the node answers a client's request.
+//! Routes each client request to the component that handles it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -41,7 +41,7 @@ impl ClientService {
         let is_repo = |name: &str| self.repos.is_repo(name);
         check_framing(fields)?;
         if request.version() == Version::HTTP_11 && !fields.contains_key(HOST) {
-            // RFC 9112 3.2.
+            // RFC 9112, section 3.2, requires this rejection.
             return Err(Fault::bad_request("an HTTP/1.1 request requires a Host header"));
         }
         let is_own = |host: &str| self.is_own_name(host);
@@ -49,7 +49,7 @@ impl ClientService {
         let by_path = read(request.uri());
         let server = match self.meant(request.uri(), fields, client).await {
             Meant::Server(url) => Some(url),
-            // Below `/-/` the path is the node's own, also where it is malformed.
+            // Paths under `/-/` belong to the node, even if they are malformed.
             Meant::Either(url) if url.path().starts_with("/-/") => None,
             Meant::Either(url) => Some(url).filter(|_| matches!(by_path, Ok(Target::Above(_)) | Err(_))),
             Meant::Node => None,
@@ -62,12 +62,14 @@ impl ClientService {
         match target? {
             Target::Resource(url) => {
                 let named = self.repos.resolve(&url);
-                // A page that came by a proxy would have to lead to its own index.
+                // Rewrite index pages only for direct requests. A proxy client needs the links to point to the original
+                // index.
                 if names_node && indexes::is_page(&url, fields) {
                     let (asked, _) = asked(request, url, named, meter);
                     return Ok(indexes::answer(&self.proxy, &asked).await);
                 }
-                // A client that has the node as its proxy would come back with the redirect.
+                // Do not redirect a client that uses the node as its proxy, because it would request the target from
+                // the node again.
                 let manager =
                     fields.get(USER_AGENT).filter(|_| names_node).and_then(|agent| client_of(agent.as_bytes()));
                 let server = manager.filter(|manager| !manager.falls_back).map(|_| url.clone());
@@ -87,7 +89,7 @@ impl ClientService {
                 Some(registries::Wanted::Content(url)) => {
                     let named = Named { key: url.clone(), sources: vec![url.clone()] };
                     let (asked, _) = asked(request, url, named, meter);
-                    // A short cut would leave out the digest, which some clients want.
+                    // Disable the fast path, which would omit the digest header that some clients require.
                     Ok(registries::answer(&self.proxy, Asked { line: None, ..asked }).await)
                 }
                 None => self.forward_above(request, client, &path, meter).await,
@@ -136,7 +138,7 @@ impl ClientService {
         Ok(Reply { content: live.map_or(reply.content, Content::Live), ..reply })
     }
 
-    /// A file of the repository whose mirrors a list names, or the mirrors.
+    /// Serves a file from the repository of a mirror list. For the path `/`, returns the mirrors themselves.
     async fn serve_list(
         &self,
         request: Request<Option<Incoming>>,
@@ -161,7 +163,7 @@ impl ClientService {
         Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
     }
 
-    /// A file above the repository that the client uses, or one of a host whose name has no domain.
+    /// Serves a path that is above the client's repository, or that starts with a host name without a domain.
     async fn forward_above(
         &self,
         request: Request<Option<Incoming>>,
@@ -189,7 +191,7 @@ impl ClientService {
         self.proxy.answer(asked, body.map(|body| Upload::new(body).boxed_unsync())).await
     }
 
-    /// CONNECT: to permitted ports, uncached.
+    /// Opens an uncached CONNECT tunnel, if the port is allowed.
     async fn tunnel(&self, request: Request<Option<Incoming>>, host: &str, port: u16) -> Result<Reply, Fault> {
         if !self.clients.connect_ports.contains(&port) {
             let detail =
@@ -215,7 +217,8 @@ impl ClientService {
         Ok(reply)
     }
 
-    /// Answers a client that is not permitted. `curl -f` and `wget -q` show nothing of an error, and the set-up line has a shell read it.
+    /// Rejects a client that is not permitted. `/-/setup` returns 200 with a script that prints the reason, because
+    /// `curl -f` and `wget -q` hide error responses.
     pub(super) fn denied(&self, address: IpAddr, path: &str) -> Reply {
         self.telemetry.refused(self.clock.now(), address);
         let text = format!(
@@ -231,7 +234,7 @@ impl ClientService {
     }
 }
 
-/// The request as `Proxy` takes it, and its body.
+/// Converts a request into the form that `Proxy` takes, and returns its body separately.
 fn asked(request: Request<Option<Incoming>>, url: Url, named: Named, meter: &mut Meter) -> (Asked, Option<Incoming>) {
     let line = LineRef::of(request.method(), request.uri(), request.headers()).map(LineRef::to_line);
     let (parts, body) = request.into_parts();
@@ -241,15 +244,15 @@ fn asked(request: Request<Option<Incoming>>, url: Url, named: Named, meter: &mut
     (Asked { method, url, key: named.key, sources: named.sources, fields, line, client }, body)
 }
 
-/// A page of the node's own as an answer.
+/// Converts one of the node's own pages into a `Reply`.
 fn page_reply(page: Response<Bytes>) -> Reply {
     let (parts, body) = page.into_parts();
     let content = Content::Text(body);
     Reply { status: parts.status, fields: parts.headers, content, outcome: Outcome::Own, from: None }
 }
 
-/// Sends a person on to where the page is shown. A web page whose name was made to lead here cannot read what it is sent on to:
-/// to the browser that is another site.
+/// Redirects to the page at the node's IP address. This defeats DNS rebinding, because the browser treats the target as
+/// a different origin.
 fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<Reply, Fault> {
     let foreign = || Fault::bad_request("this page is available only at the node's address or its configured `name`");
     let local = local.ok_or_else(foreign)?;
@@ -261,7 +264,8 @@ fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<Repl
     Ok(reply)
 }
 
-/// hyper has made sense of the framing; what only one reading makes sense of is refused (RFC 9112 6.1).
+/// Rejects any transfer coding other than a single `chunked`, which parsers could interpret differently (RFC 9112,
+/// section 6.1).
 fn check_framing(fields: &HeaderMap) -> Result<(), Fault> {
     let codings: Vec<_> = fields.get_all(TRANSFER_ENCODING).iter().collect();
     match codings.as_slice() {

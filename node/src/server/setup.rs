@@ -1,5 +1,5 @@
-//! The script that sets a client up, as the node hands it out and as `imirror client-config` runs it: a frame, and the
-//! part of each package manager, which stands in the folder of its family.
+//! Assembles the client setup script, which nodes serve and `imirror client-config` runs. It consists of common code
+//! and one part per package manager, kept in that family's directory.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,8 @@ use sha2::{Digest, Sha256};
 use super::pages::text;
 use crate::family::{Client, clients};
 
-/// The script, the same from every node that runs the same binary. Its last line is the only one that does anything, and cut off anywhere it is no command.
+/// Returns the setup script, which is identical on all nodes that run the same binary. Only its last line starts the
+/// setup, so a truncated download changes nothing.
 pub fn script() -> &'static str {
     static SCRIPT: LazyLock<String> = LazyLock::new(|| {
         let frame = [
@@ -28,14 +29,15 @@ pub fn script() -> &'static str {
     &SCRIPT
 }
 
-/// Programs that get onto clients and belong to no package manager. The first is the head of all in sh, and has functions for the script, too.
+/// Client programs that are not specific to a package manager. `client.sh` is the common prefix of all shell programs,
+/// and the setup script uses its functions too.
 const PROGRAMS: [(&str, &str); 3] = [
     ("client.sh", include_str!("setup/client.sh")),
     ("nearest.py", include_str!("setup/tools/nearest.py")),
     ("keys.py", include_str!("setup/tools/keys.py")),
 ];
 
-/// A function of the script that prints them.
+/// Generates the shell function `program`, which prints a client program by name.
 fn programs() -> String {
     let all = PROGRAMS.iter().chain(clients().flat_map(|client| client.programs));
     let each =
@@ -46,7 +48,7 @@ fn programs() -> String {
     )
 }
 
-/// Lines to copy for a package manager, with where they belong: what a proxy can do. The script does more.
+/// Returns the manual proxy settings for a package manager, followed by the setup command, which covers more cases.
 pub fn by_hand(client: &Client, node: &str) -> String {
     format!(
         "{}# Better, for repositories over https too, and so that this machine goes on without the node:\n# {}\n",
@@ -55,12 +57,12 @@ pub fn by_hand(client: &Client, node: &str) -> String {
     )
 }
 
-/// Returns the line to type on a client, for the node at this `HOST:PORT`.
+/// Returns the setup command for the node at this `HOST:PORT`.
 pub fn command(node: &str) -> String {
     format!("curl -fsS --connect-timeout 5 http://{node}/-/setup | sudo sh")
 }
 
-/// The same where somebody on the network might change the script on its way: it is compared with this program's before it runs.
+/// Returns a setup command for untrusted networks. It verifies the script's SHA-256 before running it.
 pub fn checked_command(node: &str) -> String {
     format!(
         "curl -fsS --connect-timeout 5 http://{node}/-/setup.sh -o setup.sh && echo '{}  setup.sh' | sha256sum -c && sudo sh setup.sh --node {node}",
@@ -68,18 +70,18 @@ pub fn checked_command(node: &str) -> String {
     )
 }
 
-/// Of the script, in hexadecimal digits.
+/// Returns the SHA-256 of the setup script in hexadecimal.
 pub fn sha256() -> String {
     Sha256::digest(script()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The script of this path; `nodes` says the `HOST:PORT` of each that the client is to ask, in order.
+/// Serves the setup script. `nodes` returns the `HOST:PORT` of each node that the client should use, in order.
 pub(super) fn answer(path: &str, nodes: impl FnOnce() -> Vec<String>) -> Option<Response<Bytes>> {
     let answer = match path.split('?').next()? {
         "/-/setup.sh" => Bytes::from_static(script().as_bytes()),
         "/-/setup" => {
             let nodes = nodes().join(" ");
-            // Nothing else of the request gets in, and nothing that a shell would understand.
+            // The node names are the only request data in the script, and must not contain shell metacharacters.
             if !is_plain(&nodes) {
                 return Some(text(StatusCode::BAD_REQUEST, "text/plain", "this is no name of a host\n"));
             }
@@ -90,7 +92,7 @@ pub(super) fn answer(path: &str, nodes: impl FnOnce() -> Vec<String>) -> Option<
     Some(text(StatusCode::OK, "text/x-shellscript; charset=utf-8", answer))
 }
 
-/// A script that says why there is no other, and fails. A script on the client looks for the first line.
+/// Returns a script that prints `why` and fails. Client scripts match on its first line.
 pub(super) fn refusal(why: &str) -> String {
     let line = why.trim_end().replace('\n', " ");
     format!("# Refused: {line}\ncat >&2 <<'END'\n{}\nEND\nexit 1\n", why.trim_end())

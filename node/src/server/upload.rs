@@ -1,4 +1,4 @@
-//! A client's body on its way up, with a floor under its speed: who drips is cut off.
+//! Wraps a client's request body and aborts the upload if it is too slow.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
-/// In each such span at least `FLOOR` bytes must come. Web servers wait for as long, so that a client may pause here, too.
+/// At least `FLOOR` bytes must arrive in each interval of this length. Web servers allow similar pauses.
 const SPAN: Duration = Duration::from_secs(60);
 const FLOOR: u64 = 1024;
 

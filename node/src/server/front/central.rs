@@ -1,4 +1,5 @@
-//! The central proxy as a node reaches it for a client: whose address it is told, by the PROXY protocol or by a field.
+//! Connects to the central proxy on behalf of a client, and passes on the client's address with the PROXY protocol or
+//! `X-Forwarded-For`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -13,11 +14,11 @@ use crate::config::{self, ClientAddress};
 use crate::fault::{Cause, Fault};
 use crate::upstream::Upstreams;
 
-/// For a connection, and for an answer for which it has to ask nobody. A browser has a page of its own for a proxy that does not answer, and may know
-/// another one.
+/// Timeout for connecting, and for responses that need no upstream request. It is short so that a browser can show its
+/// error page or try another proxy.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Comma-separated addresses: the client's, then that of each proxy but the last.
+/// This header lists the client's address, followed by that of each proxy except the last.
 const FORWARDED_FOR: &str = "X-Forwarded-For";
 
 pub struct Central {
@@ -27,20 +28,20 @@ pub struct Central {
 }
 
 impl Central {
-    /// None where the configuration names none.
+    /// Returns `None` if no central proxy is configured.
     pub fn new(config: &config::CentralProxy, upstreams: Upstreams) -> Option<Self> {
         let (address, client_address) = (config.address.clone()?, config.client_address);
         Some(Self { address, client_address, upstreams })
     }
 
-    /// Asks it something, as for a client of this machine.
+    /// Sends a test request on behalf of a client on this machine.
     ///
     /// # Errors
-    /// It cannot be reached, or does not take what this node says of clients.
+    /// Fails if the proxy is unreachable or rejects the forwarded client address.
     pub async fn check(&self) -> Result<(), Fault> {
         let mut stream = self.connect().await?;
         let here = stream.local_addr().unwrap_or_else(|_| SocketAddr::from(([127, 0, 0, 1], 0)));
-        // For which it has to ask nobody, about a name that it can resolve.
+        // Request the proxy's own name with `only-if-cached`, so that it needs no other server to respond.
         let question =
             format!("HEAD http://{0}/ HTTP/1.1\r\nHost: {0}\r\nCache-Control: only-if-cached\r\n\r\n", self.address);
         let request = self.signed(question.into(), here.ip());
@@ -62,13 +63,16 @@ impl Central {
         }
     }
 
+    /// Opens a connection to the central proxy.
+    ///
     /// # Errors
-    /// It cannot be reached.
+    /// Fails if the proxy is unreachable.
     pub(super) async fn connect(&self) -> Result<TcpStream, Fault> {
         self.upstreams.dial_central(&self.address, &self.name(), PATIENCE).await
     }
 
-    /// Returns the bytes before the first request of a connection. Squid is told by version 1 of the protocol, as a line of text.
+    /// Returns the PROXY protocol version 1 line that starts a connection, or an empty string if that protocol is not
+    /// used.
     pub(super) fn introduction(&self, client: SocketAddr, here: SocketAddr) -> String {
         match self.client_address {
             ClientAddress::ForwardedFor => String::new(),
@@ -99,13 +103,14 @@ impl Central {
         [fields, format!("{FORWARDED_FOR}: {barrier}{client}\r\n").as_bytes(), end].concat().into()
     }
 
-    /// Does this come from a node that takes this one for the central proxy? Their connections would never end.
+    /// Returns whether the request comes from a node that uses this node as its central proxy, which would loop
+    /// forever.
     pub(super) fn leads_in_a_circle(&self, request: &Head<'_>, here: IpAddr) -> bool {
         let (method, ..) = request.request_line();
         method == b"PROXY" || request.lists(FORWARDED_FOR, &here.to_string())
     }
 
-    /// Returns the trouble at the node that has asked.
+    /// Creates the fault for a forwarding loop, naming the misconfigured node.
     pub(super) fn circle(node: IpAddr) -> Fault {
         let detail = format!(
             "the node {node} is using another node as its central proxy. Set its `[central_proxy] address` to \
@@ -114,12 +119,12 @@ impl Central {
         Fault::new(Cause::ForwardingLoop { detail: detail.into() })
     }
 
-    /// It took the connection and closed it without a word.
+    /// Creates the fault for a proxy that closed the connection without a response.
     pub(super) fn silence(&self) -> Fault {
         self.broke_off("the proxy closed the connection without a response")
     }
 
-    /// It took the connection, and nothing has come since.
+    /// Creates the fault for a proxy that accepted the connection but did not respond in time.
     pub(super) fn hangs(&self) -> Fault {
         let waited_ms = u64::try_from(PATIENCE.as_millis()).unwrap_or(u64::MAX);
         Fault::new(Cause::NoAnswer { host: self.name().into(), waited_ms })

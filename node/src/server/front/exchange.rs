@@ -1,7 +1,8 @@
-//! A request to the central proxy and its answer: where both end, so that the next request on the connection can go elsewhere. Pure.
+//! A pure state machine that finds the end of a relayed request and its response, so that the next request on the
+//! connection can be routed separately.
 //!
-//! Anything unclear opens the connection: from then on all bytes go through, and the central proxy makes of them what it will.
-//! A strict exchange is the exception: it passes unparsed bytes from the client only into a tunnel.
+//! If the framing is ambiguous, the exchange becomes *open*: all further bytes are relayed for the central proxy to
+//! interpret. A strict exchange is the exception: it passes unparsed bytes from the client only into a tunnel.
 
 use std::borrow::Cow;
 
@@ -22,7 +23,7 @@ pub(super) struct Exchange {
 
 #[derive(Debug)]
 enum Answer {
-    /// As much of its head as has come.
+    /// The response headers received so far.
     Head(Vec<u8>),
     Body(Body),
 }
@@ -31,20 +32,20 @@ enum Answer {
 enum Body {
     Length(u64),
     Chunks(Chunks),
-    /// It ends with the connection.
+    /// The body ends when the connection closes.
     Rest,
 }
 
-/// The place of the next byte in a chunked body (RFC 9112, section 7.1).
+/// The parser state within a chunked body (RFC 9112, section 7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Chunks {
-    /// In the size of a chunk, if any digit of it has come.
+    /// In the chunk size, with the value of the digits read so far.
     Size(Option<u64>),
-    /// Behind the size.
+    /// After the chunk size, until the end of the line.
     Extension(u64),
     Data(u64),
     DataEnd,
-    /// In a line behind the last chunk: has it been empty so far?
+    /// In a trailer line. The flag is true while the line is empty.
     Trailer(bool),
     /// After the carriage return of the final empty line.
     LastReturn,
@@ -80,23 +81,23 @@ impl Exchange {
         self.is_complete() && !self.is_last
     }
 
-    /// One whose bytes nobody understands here.
+    /// Creates an exchange whose bytes are relayed without being parsed.
     pub(super) fn opaque() -> Self {
         let (request, answer) = (Body::Rest, Answer::Head(Vec::new()));
         Self { request, answer, is_head: false, is_connect: false, is_open: true, is_strict: false, is_last: true }
     }
 
-    /// A tunnel, another protocol, or something unclear: all bytes go through.
+    /// Returns whether parsing has stopped because of a tunnel, a protocol upgrade or ambiguous framing.
     pub(super) fn is_open(&self) -> bool {
         self.is_open
     }
 
-    /// Has all of the request and all of the answer gone through?
+    /// Returns whether both the request and the response are complete.
     pub(super) fn is_complete(&self) -> bool {
         !self.is_open && self.request.is_over() && matches!(&self.answer, Answer::Body(body) if body.is_over())
     }
 
-    /// How many of these bytes of the client belong to the request's body.
+    /// Consumes bytes from the client and returns how many of them to forward.
     pub(super) fn sent(&mut self, bytes: &[u8]) -> usize {
         match self.request.take(bytes) {
             Some(taken) if !self.is_open => taken,
@@ -107,7 +108,7 @@ impl Exchange {
         }
     }
 
-    /// Takes note of bytes that the central proxy has sent.
+    /// Consumes bytes from the central proxy.
     pub(super) fn received(&mut self, mut bytes: &[u8]) {
         while !self.is_open && !bytes.is_empty() {
             let taken = match &mut self.answer {
@@ -133,7 +134,7 @@ impl Exchange {
         }
     }
 
-    /// The head of an answer has come; false if nothing can be said of what follows.
+    /// Handles the response headers. Returns false if the following bytes cannot be parsed.
     fn answered(&mut self, head: &Head<'_>) -> bool {
         let body = match head.status() {
             None => None,
@@ -141,7 +142,7 @@ impl Exchange {
                 self.is_strict = false;
                 None
             }
-            // Another head follows.
+            // An interim response is followed by another response.
             Some(100..=199) => {
                 self.answer = Answer::Head(Vec::new());
                 return true;
@@ -171,7 +172,7 @@ impl Body {
         matches!(self, Self::Length(0) | Self::Chunks(Chunks::Over))
     }
 
-    /// How many of the next bytes belong to it; none if they cannot.
+    /// Returns how many of `bytes` belong to the body, or `None` if the encoding is invalid.
     fn take(&mut self, bytes: &[u8]) -> Option<usize> {
         match self {
             Self::Rest => Some(bytes.len()),
@@ -233,7 +234,7 @@ mod tests {
         Exchange::of(&Head::read(request.as_bytes()).unwrap().0)
     }
 
-    /// An exchange ends alike, however its bytes are cut.
+    /// Runs an exchange in pieces of `piece` bytes. Returns the number of body bytes forwarded and the final state.
     fn after(request: &str, body: &str, answer: &str, piece: usize) -> (usize, &'static str) {
         let mut exchange = of(request);
         let taken = body.as_bytes().chunks(piece).map(|bytes| exchange.sent(bytes)).sum();
@@ -303,7 +304,7 @@ mod tests {
     }
 
     proptest! {
-        /// An end is seen at the same byte, however the bytes are cut, and nothing breaks this.
+        /// The end of a chunked body is found at the same byte regardless of how the input is split.
         #[test]
         fn any_cut_gives_the_same(body in "[0-3ax;\r\n]{0,40}", cut in 1usize..9) {
             prop_assert_eq!(after(POST, &body, "", cut), after(POST, &body, "", 1000));

@@ -1,5 +1,5 @@
-//! A client of the central proxy's address. Requests for packages are answered here one by one; between two of them the connection belongs to
-//! the front.
+//! Serves package requests that arrive on the central proxy port, one at a time. After each response, the connection
+//! returns to `Front`.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -40,11 +40,11 @@ pub(super) struct Guest {
 /// The result of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Served {
-    /// The connection is there for the next one.
+    /// The connection stays open for the next request.
     Kept,
-    /// The connection is over.
+    /// The connection must be closed.
     Over,
-    /// This node does not serve this client, or cannot get what it wants. Nothing has been sent.
+    /// The client is not permitted, or the node could not get the file. Nothing has been sent.
     Not,
 }
 
@@ -59,7 +59,7 @@ impl Guest {
         Self { pipeline: Pipeline::new(client.clone()), client }
     }
 
-    /// Answers a request without a body, whose head has been read.
+    /// Serves a request that has no body and whose headers have already been read.
     pub(super) async fn answer(&self, stream: &mut SendfileStream, head: &Bytes) -> Served {
         if !self.client.permitted {
             return Served::Not;
@@ -93,7 +93,7 @@ impl Guest {
         let mut is_told = false;
         let ended = poll_fn(|cx| {
             let ended = connection.poll_without_shutdown(cx);
-            // The head of the answer is written, so that hyper does not announce the end of the connection in it any more.
+            // Stop hyper after this response. The headers are already written, so it cannot add `Connection: close`.
             if ended.is_pending() && served.get().is_some() && !std::mem::replace(&mut is_told, true) {
                 Pin::new(&mut connection).graceful_shutdown();
                 return connection.poll_without_shutdown(cx);
@@ -111,13 +111,13 @@ impl Guest {
     }
 }
 
-/// Is the connection to be closed after this message?
+/// Returns whether the headers contain `Connection: close`.
 fn is_last(fields: &HeaderMap) -> bool {
     let mut options = fields.get_all(CONNECTION).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close"))
 }
 
-/// A connection on which hyper sees one request. What the client sends after it is kept for whoever comes next.
+/// Presents a single request to hyper, and keeps any later input for the next handler.
 struct One<'a> {
     stream: &'a mut SendfileStream,
     pipeline: &'a Pipeline,

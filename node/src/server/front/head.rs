@@ -1,28 +1,29 @@
-//! The head of a message, read only as far as the way of its bytes depends on it. Pure.
+//! A pure, minimal parser for HTTP message headers. It extracts only what routing and framing need.
 
-/// Longest head that is waited for, in bytes: as long as Squid reads.
+/// Maximum size of a message's headers in bytes, the same limit as in Squid.
 pub(super) const LEN_MAX: usize = 64 * 1024;
 
-/// Its first line and its fields, as they came.
+/// The unmodified start line and headers of a message.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Head<'a> {
     line: &'a [u8],
     fields: &'a [u8],
 }
 
-/// How a head says where the body ends.
+/// How the headers delimit the body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
-    /// It says nothing: a request has no body then, and an answer ends with its connection.
+    /// No framing header is present. A request then has no body, and a response ends when the connection closes.
     Unsaid,
     Length(u64),
     Chunked,
-    /// Two readers might see two different ends.
+    /// Different parsers could disagree about where the body ends.
     Unclear,
 }
 
 impl<'a> Head<'a> {
-    /// The head at the beginning of these bytes and its length, if all of it is there. Empty lines before it are part of it.
+    /// Parses the headers at the start of `bytes` and returns them with their length, including any leading empty
+    /// lines. Returns `None` if they are incomplete.
     pub(super) fn read(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let start = bytes.iter().position(|byte| !matches!(byte, b'\r' | b'\n'))?;
         let mut fields = None;
@@ -66,14 +67,14 @@ impl<'a> Head<'a> {
         }
     }
 
-    /// The status of an answer; none where this is no answer by HTTP/1.
+    /// Returns the response status, or `None` if this is not an HTTP/1 response.
     pub(super) fn status(&self) -> Option<u16> {
         let (version, status, _) = self.request_line();
         let is_http = version.starts_with(b"HTTP/1.") && status.len() == 3;
         is_http.then(|| std::str::from_utf8(status).ok()?.parse().ok()).flatten()
     }
 
-    /// Names and values. A line that goes on the one before it has a name that begins with a blank.
+    /// Iterates over header names and values. A folded line appears as a name that starts with whitespace.
     pub(super) fn fields(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let lines = self.fields.split_inclusive(|byte| *byte == b'\n');
         lines.map(|line| {
@@ -82,12 +83,12 @@ impl<'a> Head<'a> {
         })
     }
 
-    /// The values of all fields of this name.
+    /// Returns the values of all headers with this name.
     pub(super) fn values(&self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
         self.fields().filter(move |(named, _)| named.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
     }
 
-    /// Is this word in the list that these fields make?
+    /// Returns whether the comma-separated header `name` contains `word`, ignoring case.
     pub(super) fn lists(&self, name: &'a str, word: &str) -> bool {
         let mut words = self.values(name).flat_map(|value| value.split(|byte| *byte == b','));
         words.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
@@ -97,7 +98,7 @@ impl<'a> Head<'a> {
         let mut framing = Framing::Unsaid;
         for (name, value) in self.fields() {
             let said = match name {
-                // Continued lines, and blanks before the colon: some readers take such a field for another one.
+                // Parsers disagree about folded lines and about whitespace before the colon.
                 name if name.iter().any(u8::is_ascii_whitespace) => Framing::Unclear,
                 name if name.eq_ignore_ascii_case(b"transfer-encoding") => match value.eq_ignore_ascii_case(b"chunked")
                 {

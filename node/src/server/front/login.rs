@@ -1,4 +1,5 @@
-//! Packages only for clients that the central proxy knows: it is asked whether it would serve a request, and its verdict is remembered.
+//! Restricts packages to clients that the central proxy accepts. The node queries whether the proxy would serve a
+//! request, and caches the verdict.
 
 use std::io;
 use std::net::IpAddr;
@@ -15,24 +16,25 @@ use super::head::Head;
 use crate::content::KeyHash;
 use crate::os::clock::{Clock, Timestamp};
 
-/// A permission holds so long. An upgrade asks for hundreds of files in that time, and Squid itself remembers a password for two hours.
+/// How long a permission is cached. An upgrade requests hundreds of files in that time, and Squid itself caches a
+/// password for two hours.
 const PERMITTED: Duration = Duration::from_secs(300);
 
-/// A refusal holds so long: somebody may be about to change it.
+/// How long a refusal is cached. It is short, so that a corrected rule takes effect soon.
 const REFUSED: Duration = Duration::from_secs(60);
 const VERDICTS_MAX: usize = 16 * 1024;
 
-/// Longest answer of the central proxy that is read, in bytes.
+/// Maximum size of the central proxy's response, in bytes.
 const ANSWER_MAX: usize = 64 * 1024;
 
-/// Fields of a request on which the verdict may depend.
+/// Request headers that can affect the central proxy's verdict.
 const TELLING: [&str; 6] =
     ["host", "user-agent", "connection", "proxy-connection", "proxy-authorization", "x-forwarded-for"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Verdict {
     Permitted,
-    /// The client gets this answer of the central proxy.
+    /// The central proxy's refusal, which is forwarded to the client.
     Refused(Bytes),
 }
 
@@ -131,7 +133,7 @@ impl Verdicts {
     }
 }
 
-/// Takes an answer in the place of the client.
+/// Stands in for the client in a relay and collects the central proxy's response.
 #[derive(Default)]
 pub(super) struct Answer(pub(super) Vec<u8>);
 

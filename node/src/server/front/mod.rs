@@ -1,8 +1,10 @@
-//! The port where clients look for their central proxy: the site answers what they ask of packages, and everything else goes to that proxy, byte for
-//! byte, over one connection for each of theirs. So logins, tunnels and its own rules work as they do without a node.
+//! Serves the port on which clients expect their central proxy. The site handles package requests. Everything else is
+//! relayed unchanged to the central proxy, over one connection per client connection, so that logins, tunnels and
+//! access rules work as they do without a node.
 //!
-//! `head` and `exchange` say where requests and answers end, `package` says which are the site's, `relay` moves the bytes of the others.
-//! `login` asks the central proxy who may have packages, where a site wants that.
+//! `head` and `exchange` find message boundaries, `package` selects the requests that the site serves, and `relay`
+//! forwards the others. If configured, `login` checks with the central proxy whether a client is allowed to download
+//! packages.
 
 mod central;
 mod exchange;
@@ -37,13 +39,13 @@ use login::{Answer, Scope, Verdict, Verdicts};
 use package::is_package;
 use relay::{End, Relay};
 
-/// Connections at the same time. Each takes two files, and a node may have 65,536 of them.
+/// Maximum number of concurrent connections. Each uses two of the node's 65,536 file descriptors.
 const CONNECTIONS_MAX: usize = 16 * 1024;
 
-/// How long a client may take over its next request: as long as Squid waits for the first.
+/// Timeout for a client's next request. It matches Squid's timeout for the first request.
 const REQUEST_PATIENCE: Duration = Duration::from_secs(300);
 
-/// A client that takes nothing of its answer for so long is gone.
+/// A connection is closed if the other side reads nothing for this long.
 const UNREAD_MAX: Duration = Duration::from_secs(600);
 
 /// How long a node that is stopping waits for a client to close its side of a finished connection.
@@ -56,15 +58,15 @@ const DISCARDED_MAX: u64 = 1024 * 1024;
 pub struct Front {
     service: Arc<ClientService>,
     central: Central,
-    /// The check of logins, if packages need one, too.
+    /// Cached verdicts of the central proxy, present only if packages require a login.
     verdicts: Option<Verdicts>,
     places: Arc<Semaphore>,
-    /// Held by connections whose end is waited for when the node stops: not by tunnels.
+    /// Each connection that shutdown waits for holds a permit. Tunnels do not.
     unfinished: Arc<Semaphore>,
 }
 
 impl Front {
-    /// None where the configuration names no central proxy.
+    /// Returns `None` if no central proxy is configured.
     pub fn new(service: Arc<ClientService>, config: &config::CentralProxy) -> Option<Arc<Self>> {
         let central = Central::new(config, service.proxy.handles().upstreams.clone())?;
         let places = || Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -72,12 +74,12 @@ impl Front {
         Some(Arc::new(Self { service, central, verdicts, places: places(), unfinished: places() }))
     }
 
-    /// Serves connections until `stop` says so and those in progress have finished their answers.
+    /// Serves connections until `stop` is set and the responses in progress have finished.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
         if let Ok(address) = listener.local_addr() {
             tracing::info!("clients of {} are served at {address}", self.central.name());
         }
-        // When all places are taken, clients wait in the kernel's queue.
+        // At the connection limit, new clients wait in the kernel's accept queue.
         while let Ok(place) = self.places.clone().acquire_owned().await {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -105,26 +107,26 @@ impl Front {
     }
 }
 
-/// A client's connection, with the one to the central proxy that belongs to it.
+/// A client connection and its dedicated connection to the central proxy.
 struct Connection<'a> {
     front: &'a Front,
     client: SendfileStream,
     peer: SocketAddr,
-    /// The node's address that it has used.
+    /// The node's address on the client connection.
     here: SocketAddr,
     central: Option<TcpStream>,
     guest: Option<Guest>,
-    /// Somebody has logged in for this connection alone.
+    /// Whether the client has used a login that is bound to this connection, such as NTLM.
     has_own_login: bool,
     /// The scope (`Scope::server`) for which the central proxy last permitted this connection's own login.
     permitted: Option<KeyHash>,
     unfinished: Option<OwnedSemaphorePermit>,
 }
 
-/// The client's next step.
+/// The next input from the client.
 enum Wanted {
     Request(Bytes),
-    /// It speaks something else, or its request has no end.
+    /// The input is not HTTP, or its headers are too long.
     Unclear(Bytes),
 }
 
@@ -216,7 +218,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Answers a request; false when that was the last.
+    /// Handles a request. Returns whether the connection can be used for another one.
     async fn answer(&mut self, request: Bytes) -> bool {
         let Some((head, _)) = Head::read(&request) else { return false };
         if self.front.central.leads_in_a_circle(&head, self.here.ip()) {
@@ -224,7 +226,7 @@ impl<'a> Connection<'a> {
         }
         self.has_own_login |= login::is_for_connection(&head);
         if is_package(&head) {
-            // Boxed, since they are large, and tunnels need none of it.
+            // Box these large futures, so that connections that only tunnel do not pay for them.
             if self.front.verdicts.is_some()
                 && let Verdict::Refused(answer) = Box::pin(self.verdict(&head)).await
             {
@@ -251,7 +253,7 @@ impl<'a> Connection<'a> {
         guest.answer(&mut self.client, request).await
     }
 
-    /// Would the central proxy serve this request?
+    /// Returns whether the central proxy would serve this request, using a cached verdict if possible.
     async fn verdict(&mut self, request: &Head<'_>) -> Verdict {
         let Some(verdicts) = &self.front.verdicts else { return Verdict::Permitted };
         let scope = Scope::of(request, self.peer.ip());
@@ -274,7 +276,7 @@ impl<'a> Connection<'a> {
         verdict
     }
 
-    /// The answer of the central proxy, or as much of it as is of use.
+    /// Sends a probe to the central proxy and returns its response, which is cut off if it is too long.
     async fn ask(&mut self, question: Bytes) -> Result<Bytes, Fault> {
         let mut exchange = Head::read(&question).map_or_else(Exchange::opaque, |(head, _)| Exchange::of(&head));
         let first = self.reach(question).await?;
@@ -289,7 +291,7 @@ impl<'a> Connection<'a> {
         asked.map(|_| answer.0.into()).map_err(|_| self.front.central.hangs())
     }
 
-    /// Has the central proxy answer; false when nothing can follow.
+    /// Relays a request to the central proxy. Returns whether the connection can be used for another one.
     async fn pass_on(&mut self, request: Bytes, mut exchange: Exchange) -> bool {
         let is_new = self.central.is_none();
         let first = match self.reach(request).await {
@@ -358,7 +360,7 @@ fn ambiguous_request() -> Fault {
     )
 }
 
-/// Ready when the central proxy closes its connection between two requests, or says something that nobody has asked for.
+/// Completes when the central proxy closes its idle connection or sends unsolicited data.
 async fn speaks(central: Option<&mut TcpStream>) {
     match central {
         Some(central) => drop(central.read(&mut [0]).await),
@@ -370,6 +372,6 @@ fn prepare(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
     let _ = socket.set_tcp_user_timeout(Some(UNREAD_MAX));
-    // So it is noticed, too, when the other end of a tunnel has vanished.
+    // Keepalive also detects a tunnel whose other end has disappeared.
     let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(UNREAD_MAX));
 }

@@ -1,4 +1,4 @@
-//! Which requests the site answers: those for packages and metadata that anybody may read.
+//! Selects the requests that the site serves itself: those for public packages and metadata.
 
 use http::HeaderName;
 
@@ -7,7 +7,8 @@ use crate::content::Url;
 use crate::family::classify;
 use crate::rules::tells_who_asks;
 
-/// All others are the central proxy's, with those of nodes: they have looked everywhere else, and their parent proxy may be this very address.
+/// Returns whether the site should serve this request. Requests from nodes always go to the central proxy, because a
+/// node has already checked its peers and may use this address as its parent proxy.
 pub(super) fn is_package(request: &Head<'_>) -> bool {
     let (method, target, _) = request.request_line();
     let has_body = !matches!(request.framing(), Framing::Unsaid | Framing::Length(0));

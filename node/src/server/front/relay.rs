@@ -1,4 +1,5 @@
-//! Bytes between a client and the central proxy. While both keep up nothing is held for them: thousands of idle tunnels cost little.
+//! Relays bytes between a client and the central proxy. No buffer is held while both sides keep up, so thousands of
+//! idle tunnels use little memory.
 
 use std::future::poll_fn;
 use std::io;
@@ -11,18 +12,18 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::exchange::Exchange;
 
-/// Bytes read at once.
+/// Maximum number of bytes per read.
 const PIECE: usize = 32 * 1024;
 
-/// A client and the central proxy, with what one side has sent and the other has not taken yet.
+/// The two streams of a relay, with the bytes that are waiting to be written to each.
 pub(super) struct Relay<'a, C, P> {
     client: &'a mut C,
     central: &'a mut P,
     to_client: Bytes,
     to_central: Bytes,
-    /// The client has not said its last, and the central proxy still listens.
+    /// Whether the client is still sending and the central proxy still accepts data.
     is_sending: bool,
-    /// The client has gone, or wants no answer.
+    /// Whether the client has disconnected or no longer accepts data.
     pub(super) has_left: bool,
     /// The central proxy has sent something.
     pub(super) has_answered: bool,
@@ -31,25 +32,25 @@ pub(super) struct Relay<'a, C, P> {
 /// How an exchange ends.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// The next request may begin, with these bytes.
+    /// The connection is ready for the next request, which starts with these bytes.
     Next(Bytes),
-    /// From now on all bytes go through.
+    /// All further bytes must be relayed without parsing.
     Open,
     /// A strict exchange has lost track of where its messages end.
     Ambiguous,
-    /// One of the two has closed its connection, or has announced that it will.
+    /// One side has closed its connection, or has announced that it will.
     Closed,
 }
 
 /// Why no more bytes move in one direction.
 enum Stop {
-    /// The sender has said its last.
+    /// The sender has closed its side of the connection.
     Ended,
     /// The sender's connection has failed.
     Lost,
-    /// The receiver takes nothing any more.
+    /// Writing to the receiver failed.
     Refused,
-    /// These bytes are for somebody else.
+    /// These bytes are not part of the current request.
     Others(Bytes),
 }
 
@@ -71,9 +72,9 @@ where
         }
     }
 
-    /// Sees one exchange through.
+    /// Relays one request and its response.
     pub(super) async fn exchange(&mut self, exchange: &mut Exchange) -> End {
-        // Bytes that the client sends before the answer has ended.
+        // Holds pipelined input that arrives before the response has ended.
         let mut next = Bytes::new();
         poll_fn(|cx| {
             if self.poll_down(cx, |bytes| exchange.received(bytes)).is_ready() {
@@ -81,7 +82,7 @@ where
                 let goes_on = exchange.permits_next() && self.is_sending && !self.has_left;
                 return Poll::Ready(if goes_on { End::Next(std::mem::take(&mut next)) } else { End::Closed });
             }
-            // It is listened to as long as it is silent: so it is noticed when it leaves.
+            // Keep reading from the client until its next request begins, to detect a disconnect.
             if next.is_empty()
                 && let Poll::Ready(others) = self.poll_up(cx, |bytes| exchange.sent(bytes))
             {
@@ -105,7 +106,7 @@ where
         .await
     }
 
-    /// Passes everything on until one of the two closes its connection.
+    /// Relays all bytes until one side closes its connection.
     pub(super) async fn open(&mut self) {
         poll_fn(|cx| {
             if self.poll_down(cx, |_| {}).is_ready() {
@@ -123,7 +124,8 @@ where
         poll_fn(|cx| self.poll_down(cx, |_| {})).await;
     }
 
-    /// Ready when the central proxy has closed its connection, or nobody wants to hear it any more.
+    /// Relays data to the client. Returns `Ready` when the central proxy has closed or the client no longer accepts
+    /// data.
     fn poll_down(&mut self, cx: &mut Context<'_>, mut look: impl FnMut(&[u8])) -> Poll<()> {
         let has_answered = &mut self.has_answered;
         let stop = ready!(pass(cx, &mut self.to_client, self.central, self.client, |bytes| {
@@ -135,7 +137,8 @@ where
         Poll::Ready(())
     }
 
-    /// Ready with bytes that are not for the central proxy. It learns when the client has said its last, and closes the connection when it wants.
+    /// Relays data to the central proxy, and forwards a half-close. Returns `Ready` with any bytes that follow the
+    /// current request.
     fn poll_up(&mut self, cx: &mut Context<'_>, count: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
         if !self.is_sending {
             return Poll::Pending;
@@ -143,11 +146,11 @@ where
         match ready!(pass(cx, &mut self.to_central, self.client, self.central, count)) {
             Stop::Others(bytes) => return Poll::Ready(bytes),
             Stop::Ended => {
-                // No TCP stream keeps anybody waiting for this.
+                // Shutting down a TCP stream completes immediately, so one poll is enough.
                 let _ = Pin::new(&mut *self.central).poll_shutdown(cx);
             }
             Stop::Lost => self.has_left = true,
-            // Perhaps it has said why.
+            // Keep reading from the central proxy, which may have sent an error response.
             Stop::Refused => self.to_central.clear(),
         }
         self.is_sending = false;
@@ -155,7 +158,8 @@ where
     }
 }
 
-/// Moves bytes while it can. `count` says how many are for the receiver; `held` is what that has not taken yet.
+/// Copies bytes until it would block. `count` returns how many of them to forward, and `held` buffers those not yet
+/// written.
 fn pass(
     cx: &mut Context<'_>,
     held: &mut Bytes,

@@ -1,5 +1,5 @@
-//! Lists of live nodes for clients, so that they find another one by themselves: `/-/mirrorlist/PATH`, `/-/metalink/PATH`,
-//! `/-/mirrors/PATH.txt` and `/-/proxy.pac`. PATH is what the client would ask a node for: `NAME`, `HOST/PATH` or
+//! Serves lists of the nodes that are up, so that clients can fail over: `/-/mirrorlist/PATH`, `/-/metalink/PATH`,
+//! `/-/mirrors/PATH.txt` and `/-/proxy.pac`. PATH is the repository's path on a node: `NAME`, `HOST/PATH` or
 //! `HTTPS///HOST/PATH`.
 
 mod render;
@@ -18,27 +18,27 @@ use crate::proxy::target::{Target, names_nothing, parse_target};
 use crate::repository::Configured;
 use crate::repository::metalink::{ROOT, Root};
 
-/// Which list is asked for, with the PATH, which has no slash at either end.
+/// The requested list type and its PATH, without leading or trailing slashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum List<'a> {
     Mirrorlist(&'a str),
     Metalink(&'a str),
     AptMirrors(&'a str),
-    /// With a URL, for clients that look for a proxy to get there.
+    /// The optional URL is a destination that the node must be able to reach.
     ProxyPac(Option<&'a str>),
 }
 
-/// The client that asks, and its way to this node.
+/// The requesting client and how it reached this node.
 pub(super) struct Requester<'a> {
     pub(super) address: IpAddr,
     /// The address of this node's end of the connection.
     pub(super) local: Option<SocketAddr>,
-    /// The `Host` field.
+    /// The `Host` header.
     pub(super) host: Option<&'a str>,
 }
 
 impl<'a> List<'a> {
-    /// The list that a path of the node's own names; a query (dnf counts its users by one) makes no difference.
+    /// Parses the path of a list. Except for `proxy.pac`, the query is ignored; dnf adds one to count its users.
     pub(super) fn named(path: &'a str) -> Option<Self> {
         let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
         let path = path.strip_prefix("/-/")?;
@@ -55,7 +55,7 @@ impl<'a> List<'a> {
     }
 }
 
-/// The list for this client.
+/// Builds the requested list for this client.
 pub(super) async fn answer(
     list: List<'_>,
     method: &Method,
@@ -71,7 +71,7 @@ pub(super) async fn answer(
         && !operations.reaches(&url).await
     {
         let why = format!("this node cannot currently reach {}\n", url.host());
-        // After a 504 wget tries again for minutes.
+        // Use 502, because wget retries a 504 for several minutes.
         return Ok(text(StatusCode::BAD_GATEWAY, "text/plain", why));
     }
     let nodes = operations.nodes(asker.number());
@@ -103,9 +103,9 @@ pub(super) async fn answer(
     Ok(text(StatusCode::OK, kind, body))
 }
 
-/// The nodes that a client is set up with: the one whose turn it is, or that runs on the client itself, and another for when that one
-/// is off. The one that the client has reached is always among them, because a name that somebody has typed outlives the addresses of
-/// others.
+/// Returns up to two nodes for a client's setup. The first is the node on the client's own machine, or else the one
+/// assigned to the client. This node is always included, because the name that the user typed is likely to outlast
+/// other nodes' addresses.
 pub(super) fn for_set_up(asker: &Requester<'_>, operations: &dyn Operations) -> Vec<String> {
     let own = asker.own_name();
     let mut nodes = render::suited(&operations.nodes_for_new(asker.number()), &own, asker.address);
@@ -126,7 +126,7 @@ pub(super) fn for_set_up(asker: &Requester<'_>, operations: &dyn Operations) -> 
 }
 
 impl Requester<'_> {
-    /// Tells clients apart, the same at all nodes.
+    /// Derives a number from the client's address, so that all nodes identify the client in the same way.
     fn number(&self) -> u64 {
         match self.address {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
@@ -134,8 +134,8 @@ impl Requester<'_> {
         }
     }
 
-    /// This node as the client has reached it: what it wrote as the host, which has been checked to be this node's, or else
-    /// where its connection ends.
+    /// Returns the `HOST:PORT` by which the client reached this node: the already validated `Host` header, or else the
+    /// connection's local address.
     pub(super) fn own_name(&self) -> String {
         let url = self.host.and_then(|host| Url::from_parts(false, host, "/").ok());
         match (url, self.local) {
@@ -147,16 +147,16 @@ impl Requester<'_> {
     }
 }
 
-/// The meaning of a PATH.
+/// The cache key and upstream URLs that a PATH refers to.
 #[derive(Debug)]
 struct MirroredPath {
-    /// URLs of the same outside the site, in order of preference.
+    /// The upstream URLs, in order of preference.
     upstreams: Vec<Url>,
     key: Url,
 }
 
 impl MirroredPath {
-    /// A path that no server has is refused: nothing of it comes into a list.
+    /// Resolves a PATH. Rejects any path that does not name a repository, so that it never appears in a list.
     fn of(path: &str, repos: &Configured) -> Result<Self, Fault> {
         let uri: Uri = format!("/{path}").parse().map_err(|_| Fault::bad_request("the path is malformed"))?;
         match parse_target(&Method::GET, &uri, &HeaderMap::new(), |name| repos.is_repo(name), |_| false, None)? {
@@ -178,7 +178,7 @@ impl MirroredPath {
     }
 }
 
-/// A metalink is of one file: of a repository it is its root of trust.
+/// Returns the file that a metalink describes. For a repository path, this is its top-level metadata.
 fn file(path: &str, repos: &Configured) -> Result<String, Fault> {
     let is_file = classify(&MirroredPath::of(path, repos)?.key).class.is_ours();
     Ok(if is_file { path.to_owned() } else { format!("{path}{ROOT}") })

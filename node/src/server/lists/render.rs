@@ -1,4 +1,4 @@
-//! The forms that lists of nodes have for clients. Pure. A node stands in them as `HOST:PORT`, the first one is preferred.
+//! Pure functions that render node lists for clients. Nodes are given as `HOST:PORT`, in order of preference.
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use crate::content::Url;
 use crate::repository::metalink::{Root, Version};
 
-/// Nodes in a list: more are of no use to one client.
+/// Maximum number of nodes in a list. A client gains nothing from more.
 const NODES_MAX: usize = 32;
 
-/// The nodes that a client at this address can reach, in their order. `None` is the node that it has reached already, under the
-/// name that it used. Who comes by IPv4 may have no IPv6; who comes by IPv6 is given IPv4 addresses last.
+/// Returns the nodes that this client can reach, in order. `None` stands for this node, which is listed as `own`. An
+/// IPv4 client gets no IPv6 addresses, and an IPv6 client gets IPv4 addresses last.
 pub(super) fn suited(nodes: &[Option<SocketAddr>], own: &str, client: IpAddr) -> Vec<String> {
     let mut ranked: Vec<(bool, String)> = Vec::new();
     for node in nodes {
@@ -24,7 +24,8 @@ pub(super) fn suited(nodes: &[Option<SocketAddr>], own: &str, client: IpAddr) ->
     ranked.into_iter().map(|(_, node)| node).take(NODES_MAX).collect()
 }
 
-/// Another node as it stands in a list, and whether it comes last; `None`: the client can't reach it there.
+/// Returns whether another node is listed last, and its list entry. Returns `None` if the client cannot reach the
+/// address.
 fn elsewhere(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
     let ip = address.ip().to_canonical();
     let is_on_one_link = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
@@ -32,20 +33,20 @@ fn elsewhere(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
     (!is_out_of_reach).then(|| (client.is_ipv6() && ip.is_ipv4(), SocketAddr::new(ip, address.port()).to_string()))
 }
 
-/// For `mirrorlist=` of dnf and zypper: nodes only, a base URL a line. The path has no slash in front.
+/// Renders a `mirrorlist=` file for dnf and zypper, with one base URL per node. `path` has no leading slash.
 pub(super) fn mirrorlist(nodes: &[String], path: &str) -> String {
     nodes.iter().map(|node| format!("http://{node}/{path}\n")).collect()
 }
 
-/// For apt's `mirror+http`: each line has its priority, and only one that fails is followed by the next. Upstream is the last.
+/// Renders a list for apt's `mirror+http`. Distinct priorities make apt try the entries in order, with upstream last.
 pub(super) fn apt_mirrors(nodes: &[String], path: &str, upstreams: &[Url]) -> String {
     let nodes = nodes.iter().map(|node| format!("http://{node}/{path}"));
     let lines = nodes.chain(upstreams.iter().map(ToString::to_string)).enumerate();
     lines.map(|(i, url)| format!("{url}\tpriority:{}\n", i + 1)).collect()
 }
 
-/// For `metalink=` of dnf and zypper (version 3.0, which librepo reads): where the file at `path` is to be had, the nodes first,
-/// and which versions of it are permitted, if that is known.
+/// Renders a Metalink 3.0 file for `metalink=` in dnf and zypper. It lists the nodes before the upstream URLs and, if
+/// known, the accepted versions of the file.
 pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], root: Option<&Root>) -> String {
     let name = Escaped(path.rsplit('/').next().unwrap_or_default());
     let mut text = format!(
@@ -68,7 +69,7 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], root: Op
     text.push_str("   <resources maxconnections=\"1\">\n");
     let nodes = nodes.iter().map(|node| ("http", format!("http://{node}/{path}")));
     let all = nodes.chain(upstreams.iter().map(|url| (url.scheme(), url.to_string())));
-    // From 100 down; what is beyond is preferred alike.
+    // Preferences count down from 100, and any further URLs all get 1.
     for (preference, (scheme, url)) in (1..=100).rev().chain(std::iter::repeat(1)).zip(all) {
         let url = Escaped(&url);
         let _ =
@@ -92,7 +93,8 @@ fn version(text: &mut String, version: &Version) {
     text.push_str("   </verification>\n");
 }
 
-/// For browsers and whatever else reads a proxy auto-configuration; package managers don't. Without a node, direct.
+/// Renders a proxy auto-configuration file that falls back to a direct connection. Browsers use it; package managers do
+/// not.
 pub(super) fn proxy_pac(nodes: &[String]) -> String {
     let nodes: String = nodes.iter().map(|node| format!("PROXY {node}; ")).collect();
     format!(
@@ -101,7 +103,7 @@ pub(super) fn proxy_pac(nodes: &[String]) -> String {
     )
 }
 
-/// A text in which nothing is markup.
+/// Escapes text for XML.
 struct Escaped<'a>(&'a str);
 
 impl std::fmt::Display for Escaped<'_> {

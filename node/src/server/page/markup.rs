@@ -1,18 +1,18 @@
-//! HTML by hand: text in which nothing is markup, tables that say what they are, and units for people.
+//! Helpers for generating HTML: escaping, accessible tables and human-readable units.
 
 use std::fmt::{self, Display, Write};
 use std::time::Duration;
 
-/// Rows of a table; more are only counted.
+/// Maximum number of rows in a table. Further rows are only counted.
 pub(super) const ROWS_MAX: usize = 50;
 
-/// Rows that are seen at first; the style shows the rest when the reader wants them.
+/// Number of rows that are visible until the user expands the table.
 pub(super) const ROWS_AT_FIRST: usize = 5;
 
-/// Letters of a text from outside; more are cut.
+/// Maximum number of characters of untrusted text. Longer text is truncated.
 const TEXT_MAX: usize = 300;
 
-/// A text in which nothing is markup, in an element and between quotes, of bounded length.
+/// Truncates text and escapes it for use in an HTML element or a quoted attribute.
 pub(super) struct Escaped<'a>(pub(super) &'a str);
 
 impl Display for Escaped<'_> {
@@ -32,14 +32,14 @@ impl Display for Escaped<'_> {
     }
 }
 
-/// Markup. What comes from outside gets into it through [`Escaped`] alone.
+/// HTML source. Untrusted text must be inserted only through [`Escaped`].
 pub(super) type Markup = String;
 
 pub(super) fn text(text: &str) -> Markup {
     Escaped(text).to_string()
 }
 
-/// Words that the command line says, too, as a sentence; what stands in backquotes is to be typed.
+/// Turns a command-line message into an HTML sentence. Text in backticks is rendered as code.
 pub(super) fn sentence(words: &str) -> Markup {
     let words = text(words);
     let mut parts = words.split('`');
@@ -49,7 +49,7 @@ pub(super) fn sentence(words: &str) -> Markup {
     format!("{}{}{}.", first[..begin].to_uppercase(), &first[begin..], rest.collect::<Markup>())
 }
 
-/// How a column is set.
+/// The heading and style of a table column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Column {
     /// The subject of the row.
@@ -66,8 +66,8 @@ impl Column {
     }
 }
 
-/// A table; nothing when there are no rows. On a narrow screen the style sets each row as a block of its own, for which
-/// every cell carries the name of its column; the roles say that it is a table all the same.
+/// Renders a table, or nothing if there are no rows. On narrow screens each row is shown as a block, so every cell
+/// carries its column name, and ARIA roles preserve the table semantics.
 pub(super) fn table(caption: &str, columns: &[Column], rows: &[Vec<Markup>]) -> Markup {
     if rows.is_empty() {
         return Markup::new();
@@ -109,7 +109,7 @@ pub(super) fn table(caption: &str, columns: &[Column], rows: &[Vec<Markup>]) -> 
     out + "</div>"
 }
 
-/// Something to be copied; the script shows the button.
+/// Renders a command with a copy button, which stays hidden without JavaScript.
 pub(super) fn command(escaped: &str) -> Markup {
     format!(
         "<div class=command><pre tabindex=0><code>{escaped}</code></pre><button type=button hidden>Copy</button></div>"
@@ -136,7 +136,7 @@ pub(super) fn bytes(bytes: u64) -> String {
     format!("{value:.decimals$} {}", UNITS[unit])
 }
 
-/// As exact as people say it: `3 min`, `2 h`, `5 d`.
+/// Formats a duration in a single unit, such as `3 min`, `2 h` or `5 d`.
 pub(super) fn duration(duration: Duration) -> String {
     match duration.as_secs() {
         s if s < 60 => format!("{s} s"),
@@ -150,7 +150,7 @@ pub(super) fn percent(part: Option<f64>) -> String {
     part.map_or_else(|| "–".into(), |part| format!("{:.0} %", part * 100.0))
 }
 
-/// `12,345`.
+/// Formats a number with thousands separators, such as `12,345`.
 pub(super) fn number(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();

@@ -1,6 +1,5 @@
-//! The pages for people: the site at a glance, and what to write on a client. Whole without a script; with one the
-//! overview is kept up to date and has a chart. No script and no style stands in a page itself, and everything that came
-//! from outside is escaped.
+//! The pages of the web UI. They work without JavaScript, which adds live updates and a chart to the overview. Pages
+//! contain no inline scripts or styles, and all untrusted text is escaped.
 
 mod markup;
 mod sections;
@@ -28,13 +27,13 @@ pub struct View<'a> {
     pub now: Timestamp,
 }
 
-/// The news for an open overview.
+/// A live update for the overview.
 #[derive(Serialize)]
 struct Event<'a> {
-    /// The parts as they are now, by their ids.
+    /// The current HTML of each section, by element ID.
     sections: BTreeMap<&'static str, Markup>,
     up: String,
-    /// The end of the last hour's rates.
+    /// The most recent traffic rates in the one-hour series.
     recent: &'a Series,
 }
 
@@ -74,7 +73,7 @@ pub(super) fn overview(view: &View<'_>) -> Markup {
     out + END
 }
 
-/// The script shows it.
+/// The chart section, which stays hidden without JavaScript.
 const CHART: &str = "\
 <section id=chart aria-labelledby=chart-heading hidden><h2 id=chart-heading>Traffic by source</h2>\
 <div class=spans role=group aria-label=\"Time span\">\
@@ -83,7 +82,7 @@ const CHART: &str = "\
 <button type=button data-span=month aria-pressed=false>Month</button></div>\
 <div id=plot></div><p class=unseen>A table at the end of the page shows the same data.</p></section>\n";
 
-/// Returns the news for an open overview, as JSON.
+/// Returns a live update for the overview, as JSON.
 pub fn event(view: &View<'_>, recent: &Series) -> String {
     let sections = SECTIONS.into_iter().map(|section| (section.id, (section.render)(view))).collect();
     serde_json::to_string(&Event { sections, up: up(view), recent }).unwrap_or_default()
@@ -93,7 +92,7 @@ fn up(view: &View<'_>) -> String {
     duration(view.now.since(view.status.node.started))
 }
 
-/// The page at `/-/why`: what is known of the files that the reader means by a name, or that there are none.
+/// Renders `/-/why`, which explains how the files that match `name` were served.
 pub(super) fn why(status: &Status, name: &str, why: &Result<Why, Fault>, now: Timestamp) -> Markup {
     let mut out = begin(&status.node.name, "Find a file", Page::Why);
     out += &question(name.trim());
@@ -130,7 +129,7 @@ pub(super) fn why(status: &Status, name: &str, why: &Result<Why, Fault>, now: Ti
     out + END
 }
 
-/// The field in which somebody asks for a file.
+/// Renders the search form for files.
 fn question(name: &str) -> Markup {
     format!(
         "<form action=/-/why role=search><label for=name>Search for</label>\
@@ -140,7 +139,7 @@ fn question(name: &str) -> Markup {
     )
 }
 
-/// The page at `/-/clients`: what to write on a client. `address` is this node as the reader has reached it.
+/// Renders `/-/clients`, the client setup instructions. `address` is the address by which the user reached this node.
 pub(super) fn clients(status: &Status, address: &str) -> Markup {
     let mut out = begin(&status.node.name, "Set up a client", Page::Clients);
     push(
@@ -168,12 +167,12 @@ pub(super) fn clients(status: &Status, address: &str) -> Markup {
                 "<section aria-labelledby={0}><h2 id={0}>{1}</h2>{2}</section>\n",
                 client.name,
                 text(client.title),
-                // Ours, but for the address, which is short: it is escaped and not cut.
+                // The template is trusted and must not be truncated, so only the address is escaped.
                 command(setup::by_hand(client, &text(address)).trim_end())
             ),
         );
     }
-    // Those that the node has only come to know by their metadata have URLs for names, and none here.
+    // Skip automatically discovered repositories, which are named by their URL and have no short path.
     let configured = status.repos.iter().filter(|repo| !repo.name.contains('/'));
     let urls: String =
         configured.map(|repo| format!("http://{}/{}/\n", Escaped(address), Escaped(&repo.name))).collect();

@@ -1,5 +1,5 @@
-//! The parts of the overview, each from facts to markup; one that has nothing to show is empty. The page is made of them,
-//! and the same markup replaces them while it is open: there is one place that renders, and one that escapes.
+//! Renders the sections of the overview. A section with nothing to show is empty. The initial page and the live updates
+//! use the same functions, so rendering and escaping are implemented only once.
 
 use super::View;
 use super::markup::{
@@ -10,18 +10,18 @@ use crate::server::setup;
 use crate::telemetry::history::Sums;
 use crate::telemetry::status::{Client, Download, Failure, Member, Popular, Prefetcher, Refused, Repo, Saving};
 
-/// Rows of errors, of which each node of the site may have a score.
+/// Maximum number of errors shown. Each node of the site can report about twenty.
 const ERRORS_SHOWN: usize = 30;
 
 /// A part of the overview.
 pub(super) struct Section {
     pub(super) id: &'static str,
-    /// Empty for one that needs none.
+    /// The heading, or an empty string for none.
     pub(super) heading: &'static str,
     pub(super) render: fn(&View<'_>) -> Markup,
 }
 
-/// In the order of the page.
+/// All sections, in page order.
 pub(super) const SECTIONS: [Section; 13] = [
     Section { id: "start", heading: "Set up the first client", render: start },
     Section { id: "trouble", heading: "", render: trouble },
@@ -38,7 +38,7 @@ pub(super) const SECTIONS: [Section; 13] = [
     Section { id: "traffic", heading: "Traffic per hour", render: traffic },
 ];
 
-/// For whoever has just started the node: it goes away with the first request of a client.
+/// Renders setup instructions for a new site. They disappear after the first client request.
 fn start(view: &View<'_>) -> Markup {
     if view.status.site.history.total.requests > 0 {
         return Markup::new();
@@ -75,7 +75,7 @@ fn trouble(view: &View<'_>) -> Markup {
             ),
         );
     }
-    // Sites that share a network are no trouble, unless somebody has forgotten to join one.
+    // Mention other sites only to a lone node, whose administrator may have forgotten to join one.
     if !view.status.has_others() {
         for site in view.status.site.other_sites() {
             push(&mut out, format_args!("<p class=note>{}</p>", sentence(&site)));
@@ -128,7 +128,7 @@ fn servers(view: &View<'_>) -> Markup {
     table("Savings by server", &columns, &view.status.servers.iter().map(row).collect::<Vec<_>>())
 }
 
-/// A number to be seen from afar, with what it means in small.
+/// Renders a headline number with a short explanation.
 fn figure(name: &str, value: &str, note: &str) -> Markup {
     format!("<div><dt>{name}</dt><dd>{value}</dd><dd class=note>{note}</dd></div>")
 }
@@ -190,12 +190,12 @@ fn downloads(view: &View<'_>) -> Markup {
     table("Downloads in progress", &columns, &view.status.downloads_of_site().iter().map(row).collect::<Vec<_>>())
 }
 
-/// Which node it is about, where there are several.
+/// Returns the node's name for a table cell, or `None` if the site has only one node.
 fn at(view: &View<'_>, node: &str) -> Option<Markup> {
     view.status.has_others().then(|| text(node))
 }
 
-/// Without a word for what needs none.
+/// Renders a download's source, with a label unless the source is upstream.
 fn source(download: &Download) -> Markup {
     match download.origin() {
         (host, "upstream") => text(host),
@@ -203,7 +203,7 @@ fn source(download: &Download) -> Markup {
     }
 }
 
-/// The name in front, the rest of the URL small.
+/// Renders a URL as its file name, followed by the directory in small print.
 fn file(url: &str) -> Markup {
     let url = url.split('?').next().unwrap_or_default();
     match url.rsplit_once('/') {
@@ -260,7 +260,7 @@ fn repositories(view: &View<'_>) -> Markup {
     let node = &view.status.node.address;
     let row = |repo: &Repo| {
         let made = repo.made();
-        // One that is not configured is known by its URL.
+        // A repository that is not configured is named by its URL.
         let here = match repo.name.contains('/') {
             true => text(&repo.name),
             false => format!("{0}<small>http://{1}/{0}/</small>", Escaped(&repo.name), Escaped(node)),
@@ -335,7 +335,7 @@ fn errors(view: &View<'_>) -> Markup {
     table("Recent errors", &columns, &errors.iter().take(ERRORS_SHOWN).map(row).collect::<Vec<_>>())
 }
 
-/// The chart in numbers, also for who cannot see it.
+/// Renders the chart's data as a table, which is also accessible to screen readers.
 fn traffic(view: &View<'_>) -> Markup {
     let row = |(at, sums): &(Timestamp, Sums)| {
         vec![
