@@ -1,4 +1,4 @@
-//! A machine with nothing on it becomes a node by one line, and is rid of it by one word.
+//! Tests that one command turns an empty machine into a node, and that `imirror uninstall` removes it.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener};
@@ -14,12 +14,13 @@ use imirror_tests::terminal::Terminal;
 use super::clients::run;
 use super::packages::{SYSTEM, Trial, debian, recipe, source};
 
-/// The line that the first node tells people to paste.
+/// Returns the install command that the first node prints.
 fn line(trial: &Trial) -> String {
     trial.site()["install"].as_str().expect("the node runs").to_owned()
 }
 
-/// Every file that an installation may touch, and who there is. What others do below `/var` is seen on the machine, too.
+/// Returns the machine's users and every file that an installation can touch. Changes that other processes make under
+/// `/var` are visible on the machine too.
 fn files(machine: &Machine) -> BTreeSet<String> {
     let found = machine.shell(
         "find /etc /tmp /usr -xdev ! -path '/tmp/systemd-private-*' ! -path '/etc/*-' ! -path '/etc/netns*'
@@ -29,12 +30,12 @@ fn files(machine: &Machine) -> BTreeSet<String> {
     found.lines().map(str::to_owned).collect()
 }
 
-/// Returns the paths that have come and gone since then.
+/// Returns the paths that were added or removed since `before`.
 fn changed(machine: &Machine, before: &BTreeSet<String>) -> Vec<String> {
     files(machine).symmetric_difference(before).cloned().collect()
 }
 
-/// The line fails with these words, and leaves nothing.
+/// Asserts that `line` fails with a message containing `words` and leaves no files behind.
 fn refused(machine: &Machine, line: &str, words: &str) {
     let before = files(machine);
     let ran = machine.command(line).output().unwrap();
@@ -61,7 +62,7 @@ fn one_command_turns_an_empty_machine_into_a_node() {
     machine.shell(&line);
     trial.fetch();
     let first = trial.status();
-    // The installed program is of another version.
+    // Simulate an installed binary of a different version.
     machine.shell("cp /usr/bin/imirror other; echo >> other; mv other /usr/bin/imirror; systemctl restart imirror");
     machine.shell(&line);
     let is_upgraded = || {
@@ -96,7 +97,8 @@ fn install_command_reports_an_incompatible_machine() {
         "a new command from imirror site show",
     );
 
-    // A program that was linked with a newer C library than there is, from a server that has put another one in its place before.
+    // Serve a binary that requires a newer C library than the machine has, from a server that previously served a
+    // substituted binary.
     let newer = Command::new("sed").arg("s/GLIBC_2\\.34/GLIBC_9.99/g").arg(program()).output().unwrap().stdout;
     let script = script.replace(&trial.first.address(), trial.origin.address());
     let path = format!("/-/program/imirror-{}", machine.shell("uname -m").trim());
@@ -110,7 +112,7 @@ fn install_command_reports_an_incompatible_machine() {
     }
 }
 
-/// Those who have tried the program before they install it keep what it has stored, and its site.
+/// A user who ran the binary manually before installing it keeps the cache and the site.
 #[test]
 fn service_keeps_the_cache_and_site_of_a_trial_run() {
     let trial = Trial::new(debian());
@@ -142,7 +144,7 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
         assert_eq!(machine.shell("find /var/lib/imirror /var/cache/imirror ! -user imirror"), "");
     };
 
-    // Root has the folders of the service.
+    // Root uses the same directories as the service.
     let tried = tries("");
     machine.shell("./imirror install");
     is_the_same(&tried);
@@ -155,11 +157,11 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
         let said = String::from_utf8_lossy(&ran.stderr);
         assert!(!ran.status.success() && said.contains("running as user ann"), "{verb}: {said}");
     }
-    // There is nobody to ask: the line to type is said.
+    // Without a terminal, the installer cannot prompt, so it prints the command to run.
     let ran = machine.command("SUDO_USER=ann setsid --wait ./imirror install").output().unwrap();
     let said = String::from_utf8_lossy(&ran.stderr).into_owned();
     assert!(!ran.status.success() && said.trim_end().ends_with("sudo ./imirror install --take-over ann"), "{said}");
-    // A failed installation gives everything back.
+    // A failed installation restores the previous state.
     let broken = "/etc/systemd/system/imirror.service.d";
     machine.shell(&format!("mkdir -p {broken}; printf '[Service]\\nExecStartPre=/bin/false\\n' > {broken}/no.conf"));
     assert!(!machine.succeeds("./imirror install --take-over ann"));
@@ -174,7 +176,7 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
     machine.shell("test ! -e /srv/ann/.cache/imirror -a ! -e /srv/ann/.local/state/imirror");
 }
 
-/// Puts the result of `deploy/release` on a web server. Returns its URL there.
+/// Publishes the output of `deploy/release` on the origin and returns its URL.
 fn publish(trial: &Trial) -> String {
     let folder = tempfile::tempdir().unwrap();
     let (stripped, dist, url) = (folder.path().join("program"), folder.path().join("dist"), trial.origin.url("/dist"));
@@ -192,8 +194,8 @@ fn publish(trial: &Trial) -> String {
     url
 }
 
-/// Systems on which nobody has installed anything. One is made of packages of this machine, `SYSTEMS` names the roots of others, which
-/// need systemd, curl and busybox.
+/// Tests freshly installed systems. One is built from this machine's packages. `SYSTEMS` can name the root directories
+/// of others, which need systemd, curl and busybox.
 #[test]
 fn readme_install_command_turns_a_fresh_system_into_a_node() {
     let folder = tempfile::tempdir().unwrap();
@@ -206,7 +208,7 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
     for root in others.chain([folder.path().join("fresh")]) {
         let trial = Trial::of_system(&root, debian());
         let (machine, url) = (&trial.machine, publish(&trial));
-        // The machine has no sudo, and its root needs none.
+        // The machine has no sudo, and the command already runs as root.
         let line = line.replace("https://HOST", &url).replace("sudo ", "");
         let is_node = |line: &str| {
             let said = machine.shell(line);
@@ -215,7 +217,7 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
         };
         is_node(&line);
         trial.fetch();
-        // The same on a system that has neither curl nor tools for users.
+        // Repeat the test on a system without curl and user management tools.
         let removed = machine.shell("rm -f /usr/bin/curl /usr/sbin/userdel; imirror uninstall");
         assert!(removed.starts_with("imirror was removed. The user `imirror` remains"), "{removed}");
         machine.shell("ln -sf $(command -v busybox) /usr/bin/wget");
@@ -223,7 +225,7 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
     }
 }
 
-/// The first node may have the newest distribution, and the second an older one.
+/// The second node can run an older distribution than the first node, from which it gets the binary.
 #[test]
 fn binary_runs_with_an_older_c_library() {
     let said = run(Command::new("readelf").args(["--version-info", "--wide"]).arg(program()));
@@ -232,7 +234,7 @@ fn binary_runs_with_an_older_c_library() {
     assert!(newest <= 34, "2.{newest}: see .cargo/config.toml");
 }
 
-/// As it is when the line has fetched the program.
+/// Starts from the state in which the install command has just downloaded the binary.
 #[test]
 fn unsuitable_machine_is_left_unchanged() {
     let lan = Lan::new(1);

@@ -1,5 +1,5 @@
-//! Several nodes on hosts of a LAN: how they find each other there, and what they do when it fails them. The origin stands at the
-//! bridge; its own count is the judge.
+//! Tests how nodes on a simulated LAN discover each other and handle network failures. The origin is attached to the
+//! bridge, and the assertions use its byte counts.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ pub(crate) fn start(lan: &Lan, place: usize, token: &str, more: &str) -> Node {
     node
 }
 
-/// So many nodes that have nothing but the token, and know each other.
+/// Starts `nodes` nodes configured with only the token, and waits until they have discovered each other.
 pub(crate) fn site(lan: &Lan, nodes: usize) -> Vec<Node> {
     let site: Vec<Node> = (0..nodes).map(|place| start(lan, place, TOKEN, "")).collect();
     site.iter().for_each(|node| node.wait_for(|| alive(node) == nodes));
@@ -68,7 +68,7 @@ fn nodes_configured_with_only_a_token_share_their_caches() {
 #[test]
 fn site_forms_with_only_ipv6_link_local_addresses() {
     let lan = Lan::ipv6_only(2);
-    // Between hosts nothing passes but from such addresses; each reaches itself and the origin.
+    // Allow only link-local traffic between hosts. Each host can still reach itself and the origin.
     let rules = "nft add table bridge local && nft add chain bridge local f '{ type filter hook forward priority 0; }' && \
                  nft add rule bridge local f ip6 saddr fd77::/16 drop";
     lan.shell(rules, &[]);
@@ -111,11 +111,11 @@ fn two_sites_on_one_lan_do_not_mix() {
     nodes.iter().for_each(|node| node.wait_for(|| alive(node) == 2));
     let id = |node: &Node| node.status()["site"]["id"].as_str().unwrap().to_owned();
     assert!(id(&nodes[0]) == id(&nodes[1]) && id(&nodes[2]) == id(&nodes[3]) && id(&nodes[0]) != id(&nodes[2]));
-    // Another site's announcement is not even followed.
+    // A node does not even try to connect to a node that announces another site.
     assert!(nodes.iter().all(|node| !node.log().contains("was rejected because")));
 }
 
-/// Returns a counter of the node's.
+/// Returns the value of one of the node's metrics.
 fn counted(node: &Node, name: &str) -> u64 {
     let metrics = String::from_utf8(node.ask("GET", "/-/metrics", &node.address(), &[]).body).unwrap();
     metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
@@ -127,12 +127,12 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let origin = origin(&lan);
     let site = site(&lan, 2);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).spelled();
-    // It does not follow announcements of another site, but goes where it is told to.
+    // The foreign node ignores announcements of another site, so it needs a seed to attempt a connection.
     let seeds = format!("[site]\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let stranger = start(&lan, 2, &other, &seeds);
     site[0].wait_for(|| counted(&site[0], "imirror_handshakes_refused_total ") >= 3);
     assert_eq!(site[0].log().matches("was rejected because").count(), 1, "said once");
-    // It reads nothing, and nothing is read of it.
+    // No content is shared with the foreign node in either direction.
     one_serves_what_another_has(&site, &origin);
     let body = content(1, 2_000_000);
     assert!(stranger.get(&origin.url(RPM)).body == body);
@@ -158,7 +158,7 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     let listen = (lan.host(2).address(), 3142).into();
     let _liar = lan.host(2).within(|| Liar::start(TOKEN, listen, &seed, &url, &body, 2_000_000));
     site.iter().for_each(|node| node.wait_for(|| knows(node, "liar", 1)));
-    // The client is on another host than the node that it asks.
+    // The client runs on a different host from the node.
     let answer = fetch(&lan, (lan.host(0).address(), 3142).into(), &url).unwrap();
     assert!(answer.complete && answer.body == body);
     assert_eq!(origin.seen(RPM).len(), 1, "the rest came from upstream, in the same answer");
@@ -179,7 +179,7 @@ fn a_source_that_is_cut_off_in_mid_stream_is_replaced_and_comes_back() {
     let url = origin.url(RPM);
     assert!(site[0].get(&url).body == body);
     site[1].wait_for(|| knows(&site[1], NAMES[0], 1));
-    // Slow enough that it cannot be through before the cut.
+    // Limit the rate so that the transfer is still running when the link is cut.
     lan.limit(0, "40mbit");
     let mut client = Connection::over(lan.host(1).connect((lan.host(1).address(), 3142).into()).unwrap());
     let host = url.split('/').nth(2).unwrap();
@@ -246,7 +246,7 @@ fn a_drained_node_leaves_nothing_behind() {
     let drained = site[0].command(&["drain"]).output().unwrap();
     let said = String::from_utf8_lossy(&drained.stdout).into_owned();
     assert!(drained.status.success() && said.contains("20 handed over"), "{said}");
-    // It still serves, and is in no list for clients any more.
+    // The drained node still serves requests but is no longer in any mirror list.
     assert!(site[0].get(&origin.url(&path(0))).body == body(0));
     let listed = || site[1].ask("GET", "/-/mirrorlist/x", &site[1].address(), &[]);
     let own = site[0].address();
@@ -275,7 +275,8 @@ fn a_rolling_restart_under_load_costs_no_client_an_error() {
                 let mut n = client * 10;
                 while !over.load(Ordering::Relaxed) {
                     n = (n + 1) % paths.len();
-                    // As with a mirror list: the first that answers, from another place each time.
+                    // Like a client with a mirror list, use the first node that responds, starting at a different one
+                    // each time.
                     let answer = (0..3).find_map(|next| {
                         let url = origin.url(&paths[n]);
                         fetch(lan, addresses[(n + client + next) % 3], &url)
@@ -303,7 +304,7 @@ fn a_rolling_restart_under_load_costs_no_client_an_error() {
     assert!(done.load(Ordering::Relaxed) > 60);
 }
 
-/// `None` where nobody accepts, or the connection ends before there is an answer: a client then takes the next of its list.
+/// Returns `None` if the connection fails or closes before a response. A real client would then try the next node.
 fn fetch(lan: &Lan, node: SocketAddr, url: &str) -> Option<Answer> {
     let mut stream = lan.uplink().connect(node).ok()?;
     let host = url.split('/').nth(2).unwrap();
@@ -311,7 +312,7 @@ fn fetch(lan: &Lan, node: SocketAddr, url: &str) -> Option<Answer> {
     Connection::over(stream).answer(false)
 }
 
-/// `h2`, the second host, gets another address, while all runs.
+/// Changes the address of `h2`, the second host, while its node is running.
 fn renumber(lan: &Lan, node: &mut Node) {
     let line = "ip -n h2 addr del 10.77.0.2/24 dev eth0; ip -n h2 addr add 10.77.0.99/24 dev eth0
         ip -n h2 route replace default via 10.77.0.254";
@@ -321,7 +322,7 @@ fn renumber(lan: &Lan, node: &mut Node) {
 
 fn renumbered(more: &[&str; 3]) {
     let lan = Lan::new(3);
-    // There is no other way between them than by the address that changes.
+    // Disable IPv6, so that the nodes can communicate only through the address that changes.
     lan.shell(
         "for h in h1 h2 h3; do ip netns exec $h sh -c 'echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6'; done",
         &[],
@@ -338,7 +339,7 @@ fn renumbered(more: &[&str; 3]) {
     for node in [&site[0], &site[2]] {
         node.wait_for(|| is_there(node) && alive(node) == 3);
     }
-    // It was away, and took the others for dead: until all have heard that it is not so, one or the other asks upstream.
+    // The node was unreachable and considered its peers dead. Some requests go upstream until all nodes have recovered.
     let tries = AtomicUsize::new(0);
     for (holder, reader) in [(1, 0), (1, 2), (0, 1)] {
         site[reader].wait_for(|| {

@@ -1,4 +1,4 @@
-//! Lists of live nodes for clients, and real clients that use them.
+//! Tests the mirror lists of live nodes, and real clients that use them.
 
 use std::net::SocketAddr;
 
@@ -21,7 +21,7 @@ fn list(node: &Node, path: &str) -> String {
     text
 }
 
-/// A metalink of a repository at an origin, with what its `repomd.xml` is said to be.
+/// Returns a metalink for a repository on `origin` that lists `digest` for `repomd.xml`.
 fn metalink(origin: &Origin, digest: &str) -> Page {
     let text = format!(
         "<?xml version=\"1.0\"?>\n<metalink version=\"3.0\" xmlns=\"http://www.metalinker.org/\"><files>\
@@ -64,7 +64,7 @@ fn each_kind_of_client_gets_its_mirror_list_format() {
     ] {
         assert_eq!(ask(method, path, host).status, status, "{method} {path} for {host}");
     }
-    // By the name by which the client knows it.
+    // The list names the node by the host name that the client used.
     let port = own.rsplit(':').next().unwrap();
     let named = ask("GET", "/-/mirrorlist/lab", &format!("localhost:{port}"));
     assert_eq!(String::from_utf8(named.body).unwrap(), format!("http://localhost:{port}/lab\n"));
@@ -89,11 +89,11 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
         assert!(dnf_has(folder.path()) == package, "{line}");
     }
     assert_eq!(origin.sent(".rpm"), package.len(), "from the node, not from upstream");
-    // Upstream's root is kept: the client finds out by itself that something does not fit it.
+    // The node keeps upstream's digest of the top-level metadata, so the client detects the mismatch itself.
     let folder = TempDir::new().unwrap();
     let refused = dnf_install(&format!("metalink={lists}/metalink/wrong"), folder.path()).output().unwrap();
     assert!(!refused.status.success(), "{refused:?}");
-    // Without the node, upstream is the next on its list.
+    // If the node is down, the client falls back to upstream, which is next in the list.
     let text = list(&node, "/-/metalink/right");
     let saved = tree.path().join("saved.xml");
     std::fs::write(&saved, text).unwrap();
@@ -111,7 +111,7 @@ fn listed_digests_are_as_fresh_as_the_metadata() {
     origin.put("/list", metalink(&origin, &digest("old")));
     let node = Node::start(&[origin.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", origin.url("/list")));
     assert!(list(&node, "/-/metalink/lab").contains(&digest("old")));
-    // Only of the repository that it is the metalink of.
+    // Digests are included only for the repository that the metalink describes.
     assert!(!list(&node, "/-/metalink/lab/below").contains("<hash"));
     origin.put("/list", metalink(&origin, &digest("new")));
     node.signal("-HUP");
@@ -124,7 +124,7 @@ fn apt_downloads_through_a_mirror_list() {
     let package = std::fs::read(deb_repository(tree.path())).unwrap();
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    // When apt fails to connect to an address it takes no port there for any good.
+    // The node needs its own IP address, because apt skips all ports of an address after one connection fails.
     let address = SocketAddr::from(([127, 0, 0, 2], free_port().port()));
     let node = Node::start_at(address, &[origin.address()], "");
     let base = format!("mirror+http://{}/-/mirrors/{}.txt", node.address(), origin.address());
@@ -133,7 +133,7 @@ fn apt_downloads_through_a_mirror_list() {
         assert!(apt_get(&base, "DIRECT", folder.path()) == package);
     }
     assert_eq!(origin.sent(".deb"), package.len(), "from the node, not from upstream");
-    // Without the node, upstream is the next on its list.
+    // If the node is down, the client falls back to upstream, which is next in the list.
     let saved = tree.path().join("saved.txt");
     std::fs::write(&saved, list(&node, &format!("/-/mirrors/{}.txt", origin.address()))).unwrap();
     let folder = TempDir::new().unwrap();
@@ -143,7 +143,8 @@ fn apt_downloads_through_a_mirror_list() {
     assert_eq!(origin.sent(".deb"), 2 * package.len());
 }
 
-/// The nodes that the set-up line's script names to clients with eight addresses of host 2, which ask the first node for it.
+/// Requests the setup script from the first node using eight client addresses on host 2. Returns the nodes that each
+/// script names.
 fn set_up_with(lan: &Lan) -> Vec<Vec<String>> {
     let lines = "for i in 21 22 23 24 25 26 27 28; do
         ip address replace 10.77.0.$i/24 dev eth0
@@ -165,7 +166,7 @@ fn setup_distributes_clients_among_the_nodes() {
     let first = given.iter().filter(|nodes| nodes[0] == own).count();
     assert!((3..=5).contains(&first), "as many for each: {given:?}");
     assert_eq!(set_up_with(&lan), given, "each keeps its own");
-    // A machine that is a node asks that one.
+    // A machine that runs a node uses its own node.
     for (host, url) in [(0, "http://localhost:3142"), (0, "http://10.77.0.2:3142"), (1, "http://10.77.0.1:3142")] {
         let script = run(lan.run_in(host, "curl").args(["-sSf", &format!("{url}/-/setup")]));
         let itself = if url.contains("localhost") { "localhost" } else { ["10.77.0.1", "10.77.0.2"][host] };
@@ -176,7 +177,7 @@ fn setup_distributes_clients_among_the_nodes() {
         );
     }
 
-    // A node to which the client has no way is none for it.
+    // Setup skips a node that the client cannot reach.
     lan.part(&[1], &[2]);
     let machine = TempDir::new().unwrap();
     std::fs::create_dir_all(machine.path().join("etc/apt/apt.conf.d")).unwrap();
@@ -187,7 +188,7 @@ fn setup_distributes_clients_among_the_nodes() {
     };
     let said = set_up_where("10.77.0.2 lab1");
     assert_eq!(said, "10.77.0.1:3142\n");
-    // Its address may change. The name does for as long as it leads there.
+    // A node's address can change, so setup uses its host name if the name resolves to the node.
     let said = set_up_where("10.77.0.1 lab1");
     assert_eq!(said, "lab1:3142\n");
 
@@ -214,7 +215,7 @@ fn mirror_lists_follow_nodes_joining_and_leaving() {
     for i in [0, 1] {
         nodes[i].wait_for(|| listed(i) == [line(0), line(1)]);
     }
-    // One that comes by IPv6 is told how it has come, and the others' other addresses.
+    // An IPv6 client gets the address that it connected to, and the addresses of the other nodes.
     let url = "http://[fd77::1]:3142/-/mirrorlist/example.org";
     let by_ipv6 = lan.run_in(2, "curl").args(["-sSf", url]).output().unwrap();
     let by_ipv6 = String::from_utf8(by_ipv6.stdout).unwrap();

@@ -1,4 +1,4 @@
-//! A base URL at the node that stands for the list of mirrors of a repository.
+//! Tests base URLs on the node that represent the mirror list of a repository.
 
 use imirror_tests::http::{Answer, request};
 use imirror_tests::node::Node;
@@ -12,7 +12,7 @@ use crate::repositories::{pool, publish, update};
 const QUERY: &str = "?repo=lab&arch=x86_64";
 const ROOT: &str = "/repodata/repomd.xml";
 
-/// Returns the client's URL at the node for a file of the repository of this origin's list.
+/// Returns the path on the node for `file` in the repository described by the mirror list `list`.
 fn at(lists: &Origin, list: &str, file: &str) -> String {
     format!("/-/list/http/{}{list}/-{file}{QUERY}", lists.address())
 }
@@ -21,7 +21,7 @@ fn get(node: &Node, path: &str) -> Answer {
     request(&node.address(), "GET", path, "lab.example.org", &[])
 }
 
-/// A metalink of these mirrors that permits these versions of `repomd.xml`, the current one first.
+/// Returns a metalink that lists `mirrors` and permits `versions` of `repomd.xml`, with the current version first.
 fn metalink(versions: &[&[u8]], mirrors: &[String]) -> Page {
     let version = |root: &&[u8]| {
         let digest = sha256(root);
@@ -81,24 +81,24 @@ fn only_metadata_permitted_by_the_metalink_is_served() {
     let file = format!("/lab{ROOT}");
     let put = |origin: &Origin, root: &Vec<u8>| origin.put(&file, Page::new(root.clone()));
 
-    // The preferred mirror lies, and is as long.
+    // The preferred mirror serves wrong content of the same length.
     lists.put(&list, metalink(&[first], &mirrors));
     put(&one, wrong);
     put(&two, first);
     assert_eq!(root(&node), "first");
-    // While no mirror has the current version the one before has to do.
+    // The previous version is served until a mirror has the current one.
     lists.put(&list, metalink(&[second, first], &mirrors));
     node.signal("-HUP");
     node.wait_for(|| lists.seen(&list).len() >= 2);
     assert_eq!(root(&node), "first");
     put(&one, second);
     node.wait_for(|| root(&node) == "second");
-    // A version that is not permitted is not taken, however new it is.
+    // A version that the metalink does not permit is rejected, even if it is newer.
     put(&one, third);
     put(&two, third);
     assert_eq!(root(&node), "second");
 
-    // All of it is known after a start without a way out.
+    // The mirrors and permitted versions survive a restart without internet access.
     lists.put(&list, metalink(&[second], &mirrors).with(Trouble::Status(503)));
     node.stop();
     node.run();
@@ -143,7 +143,7 @@ fn a_distribution_still_counts_its_machines() {
     ask(&node, agent);
     node.wait_for(|| counted().len() == 1);
     assert_eq!(counted()[0].fields["user-agent"], agent);
-    // Once a week, whatever happens.
+    // The machine is counted only once a week.
     node.wait_for(|| node.dir().join("state/countme").exists());
     ask(&node, agent);
     node.stop();
@@ -153,7 +153,7 @@ fn a_distribution_still_counts_its_machines() {
     assert_eq!(counted().len(), 1);
 }
 
-/// As today's clients do: the root from one place, lists and packages from others.
+/// Current clients can fetch top-level metadata from one mirror, and indexes and packages from others.
 #[test]
 fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
     let tree = TempDir::new().unwrap();
@@ -161,18 +161,18 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
     let repository = tree.path().join("repo");
     let (list, rpm) = (path_below(&repository, "*-primary.xml*"), path_below(&repository, "*.rpm"));
     let (list, rpm) = (list.as_str(), rpm.as_str());
-    // The orders in which a client asks the mirrors.
+    // Each row is a sequence of requests, given as pairs of file and mirror.
     for order in [
         [(ROOT, 0), (list, 1), (rpm, 1), (rpm, 0)],
         [(ROOT, 0), (list, 1), (rpm, 0), (rpm, 1)],
-        // The list is here already when the second client wants it.
+        // The package index is already cached when it is requested from the second mirror.
         [(ROOT, 0), (list, 0), (list, 1), (rpm, 1)],
-        // It comes before the root.
+        // The package index is requested before the top-level metadata.
         [(list, 1), (ROOT, 0), (rpm, 0), (rpm, 1)],
-        // So does the package, as far as the node knows.
+        // The package is requested before the top-level metadata.
         [(rpm, 1), (ROOT, 0), (list, 1), (rpm, 0)],
         [(ROOT, 0), (rpm, 1), (list, 1), (rpm, 0)],
-        // Packages also come from mirrors from which no list does.
+        // Packages can also come from a mirror that served no package index.
         [(ROOT, 0), (list, 1), (rpm, 0), (rpm, 2)],
     ] {
         let mirrors = [(); 3].map(|()| Origin::start());
@@ -209,14 +209,14 @@ fn package_from_an_unknown_mirror_is_identified_by_content() {
     });
     assert!(node.get(&one.url(&rpm)).body == package);
     assert_eq!(one.sent(".rpm"), 0);
-    // Another file at the same path is another package.
+    // Different content at the same path is treated as a different package.
     let another = vec![b'x'; package.len()];
     other.put(&rpm, Page::new(another.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     assert!(node.get(&other.url(&rpm)).body == another);
     assert!(node.get(&one.url(&rpm)).body == package);
 }
 
-/// With the list at the one and the package at the other, which says of it that it stays as it is for long.
+/// The index comes from one mirror and the package from another, which gives the package a long freshness lifetime.
 #[test]
 fn a_package_of_an_unknown_mirror_is_as_new_as_the_clients_metadata() {
     let (one, two) = (Origin::start(), Origin::start());
@@ -230,7 +230,7 @@ fn a_package_of_an_unknown_mirror_is_as_new_as_the_clients_metadata() {
     }
 }
 
-/// The path of the only such file below a folder.
+/// Returns the path of the only file that matches `name` under `folder`.
 fn path_below(folder: &std::path::Path, name: &str) -> String {
     let mut find = std::process::Command::new("find");
     let found = find.arg(folder).args(["-name", name, "-printf", "/%P"]).output().unwrap();

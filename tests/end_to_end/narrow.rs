@@ -1,4 +1,4 @@
-//! Ways between nodes that are slow, or take small packets only: hosts of a LAN whose cables are made so.
+//! Tests nodes on a simulated LAN whose links are slow or have a small MTU.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use crate::lan_site::{NAMES, RPM, alive, knows, origin, site};
 
 const PIECE: usize = 100_000;
 
-/// A client on a host that has asked the node there.
+/// Sends a request to the node on host `place` and returns the client connection.
 fn client(lan: &Lan, place: usize, url: &str) -> Connection {
     let node = SocketAddr::new(lan.host(place).address(), 3142);
     let mut client = Connection::over(lan.host(place).connect(node).unwrap());
@@ -22,7 +22,7 @@ fn client(lan: &Lan, place: usize, url: &str) -> Connection {
     client
 }
 
-/// Has a node fetch something, and the others know of it.
+/// Caches a file on one node and waits until its peers know about it.
 fn stored(site: &[Node], origin: &Origin, path: &str, size: usize, objects: u64) -> (String, Vec<u8>) {
     let body = content(objects, size);
     origin.put(path, Page::new(body.clone()));
@@ -41,8 +41,8 @@ fn control_messages_get_through_a_saturated_link() {
     let site = site(&lan, 3);
     let path = |n: usize| format!("/Packages/big{n}-1-1.x86_64.rpm");
     let big: Vec<_> = (0..READERS).map(|n| stored(&site, &origin, &path(n), SIZE, n as u64 + 1)).collect();
-    // All of it over one connection, which takes about ten seconds. What waits does so at the node: a cable that holds much back
-    // makes everything late, whatever is sent first.
+    // The transfer uses one connection and takes about ten seconds. Keep the link's queue short so that data waits in
+    // the node; a long queue would delay all messages regardless of priority.
     let slow = "tc qdisc replace dev p1 root tbf rate 20mbit burst 32kb latency 20ms
         tc -n h1 qdisc replace dev eth0 root tbf rate 20mbit burst 32kb latency 20ms";
     lan.shell(slow, &[]);
@@ -60,8 +60,8 @@ fn control_messages_get_through_a_saturated_link() {
             });
         }
         site[1].wait_for(|| got.load(Ordering::Relaxed) > READERS * 500_000);
-        // News of what the busy one stores, a question to it, and the small thing itself: all of it overtakes the content. A home that is
-        // not heard in time, and it is not waited for long, is passed over, so one or another is fetched from upstream.
+        // The busy node's announcement, a query to it and the small file must all overtake the large transfer. A
+        // coordinator that misses its short timeout is skipped, so some attempts can go upstream.
         let tries = AtomicUsize::new(0);
         site[1].wait_for(|| {
             let number = tries.fetch_add(1, Ordering::Relaxed);
@@ -79,7 +79,7 @@ fn control_messages_get_through_a_saturated_link() {
     assert!((0..READERS).all(|n| origin.seen(&path(n)).len() == 1));
 }
 
-/// From now on packets of more than so many bytes are lost on the way to a host, and nobody is told.
+/// Silently drops packets larger than `mtu` bytes on the link to host `place`.
 fn narrow(lan: &Lan, place: usize, mtu: &str) {
     lan.shell("ip link set \"p$1\" mtu \"$2\"", &[&(place + 1).to_string(), mtu]);
 }
@@ -102,13 +102,13 @@ fn reduced_path_mtu_is_detected() {
     let origin = origin(&lan);
     let site = site(&lan, 2);
     let (url, body) = stored(&site, &origin, RPM, 20_000_000, 1);
-    // Slow enough that the greatest packets have been found, and that it is not through before.
+    // Limit the rate so that MTU discovery has finished, but the transfer has not, when the MTU is reduced.
     lan.limit(0, "60mbit");
     let mut client = client(&lan, 1, &url);
     assert!(client.head().is_some() && client.read(2_000_000) == body[..2_000_000]);
     narrow(&lan, 1, "1300");
     assert!(client.read(18_000_000) == body[2_000_000..]);
-    // Upstream stands in where the site stalls, and it is a site all the same.
+    // A stalled transfer falls back to upstream, but the nodes must remain in the site.
     site.iter().for_each(|node| node.wait_for(|| alive(node) == 2));
     let (url, body) = stored(&site, &origin, "/Packages/b-1-1.x86_64.rpm", 1_000_000, 2);
     assert!(site[1].get(&url).body == body);

@@ -1,4 +1,4 @@
-//! Starting, stopping and being watched: what an operator and a service manager see.
+//! Tests startup, shutdown and diagnostics as an operator or a service manager sees them.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
@@ -13,7 +13,7 @@ use imirror_tests::origin::{Origin, Page, Trouble};
 
 use super::site::site;
 
-/// A download in progress: some of it has come.
+/// Starts a download and reads its first `at_first` bytes.
 fn begin(node: &Node, origin: &Origin, path: &str, at_first: usize) -> (Connection, Vec<u8>, usize) {
     let mut connection = Connection::open(&node.address());
     connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(path), origin.address()));
@@ -32,7 +32,7 @@ fn shutdown_lets_clients_finish() {
     origin.put("/hit_1.deb", Page::new(hit.clone()));
     assert_eq!(node.get(&origin.url("/hit_1.deb")).body, hit);
     origin.put("/miss_1.deb", Page::new(miss.clone()).with(Trouble::StallAt(1_000_000)));
-    // One reads slowly what is stored, one waits for upstream.
+    // One client reads a cached file slowly, and another waits for upstream.
     let mut downloads = [(begin(&node, &origin, "/hit_1.deb", 1000), &hit)];
     let mut others = [(begin(&node, &origin, "/miss_1.deb", 500_000), &miss)];
     node.signal("-TERM");
@@ -48,7 +48,7 @@ fn shutdown_lets_clients_finish() {
     assert_eq!(origin.sent("_1.deb"), hit.len() + miss.len(), "both were stored");
 }
 
-/// The answer that is on its way is finished, and the connection is closed before the next, not in the middle of one.
+/// The response in progress is completed, and the connection closes before the next response starts.
 #[test]
 fn shutdown_closes_a_pipelined_connection_between_responses() {
     const ROW: usize = 100;
@@ -85,7 +85,7 @@ fn shutdown_closes_a_pipelined_connection_between_responses() {
 fn shutdown_serves_a_client_that_has_just_connected() {
     let mut node = Node::start(&[], "");
     let mut early = Connection::open(&node.address());
-    // The next answer comes after that one.
+    // Once this later request has been served, the earlier connection has been accepted too.
     assert_eq!(node.ask("GET", "/-/health", &node.address(), &[]).status, 200);
     node.signal("-TERM");
     node.wait_for_words("stopping");
@@ -156,7 +156,7 @@ fn control_socket_is_restricted_to_its_owner() {
     }
 }
 
-/// Returns the message and exit code of a node that cannot start.
+/// Returns the error message and exit code of a node that cannot start.
 fn refused(node: &Node) -> (String, Option<i32>) {
     let ran = node.command(&["run"]).output().unwrap();
     (String::from_utf8(ran.stderr).unwrap(), ran.status.code())
@@ -178,7 +178,7 @@ fn startup_failure_reports_cause_and_remedy() {
     std::fs::write(node.dir().join("state"), "").unwrap();
     expect(&node, &["imirror.toml:3", "/state/token", "Not a directory"], 2);
 
-    // Root without its privileges is an ordinary user.
+    // Dropping all capabilities makes root subject to file permissions.
     let node = fresh().under(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
     let cache = node.dir().join("cache");
     std::fs::create_dir(&cache).unwrap();
@@ -241,10 +241,10 @@ fn failed_node_is_reported_missing_but_a_departed_node_is_not() {
 
 #[test]
 fn doctor_gives_advice_for_an_unresponsive_server_but_not_a_mistyped_one() {
-    // Nobody listens there.
+    // Nothing listens on this port.
     let silent = free_port().to_string();
     let node = Node::start(&[&silent], "");
-    // A name that somebody has mistyped is no trouble of the site.
+    // A mistyped host name is not reported as a problem of the site.
     assert_eq!(node.get("http://mirrror.invalid/p_1.deb").status, 504);
     assert!(!said(&node, &["status"]).contains("UNREACHABLE"), "{}", said(&node, &["status"]));
     assert!(said(&node, &["status"]).contains("cannot resolve mirrror.invalid"), "{}", said(&node, &["status"]));
@@ -264,7 +264,7 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
     (0..2).for_each(|_| assert_eq!(node.get(&origin.url("/p_1.deb")).status, 200));
     node.wait_for(|| said(&node, &["clients"]).contains("2         4.0 KiB   2.0 KiB  lab1"));
     assert!(said(&node, &["clients"]).contains("127.0.0.1  0 s ago"), "{}", said(&node, &["clients"]));
-    // It is known after a restart, which no longer permits it.
+    // The client is still listed after a restart with a configuration that no longer permits it.
     node.stop();
     let config = node.dir().join("imirror.toml");
     let text = std::fs::read_to_string(&config).unwrap() + "[clients]\nallow = [\"192.0.2.0/24\"]\n";
@@ -293,10 +293,10 @@ fn why_reports_location_source_and_errors_of_a_file() {
             assert!(why.contains(part), "{part}: {why}");
         }
     }
-    // Another node would get it from there.
+    // The second node would get the file from the first.
     nodes[1].wait_for(|| said(&nodes[1], &["lookup", &url]).contains("next time get it from lab1"));
     assert!(said(&nodes[1], &["why", &url]).contains("other nodes   lab1"), "{}", said(&nodes[1], &["why", &url]));
-    // By its name it is found from there, too, with the clients of the node that has it.
+    // The second node also finds the file by package name, and shows the clients of the node that holds it.
     let why = said(&nodes[1], &["why", "vlc"]);
     for part in [&url, "other nodes   lab1", "for 127.0.0.1: downloaded from upstream", "from lab1 after revalidation"]
     {
@@ -305,7 +305,7 @@ fn why_reports_location_source_and_errors_of_a_file() {
     assert_eq!(nodes[0].get(&origin.url("/pool/none_1_all.deb")).status, 404);
     let why = said(&nodes[0], &["why", "none"]);
     assert!(why.contains("not found upstream (status 404)") && !why.contains("came from"), "{why}");
-    // A body that nobody vouches for is passed on and not stored.
+    // A private response passes through and is not stored.
     origin.put("/pool/private_1_all.deb", Page::new(content(2, 500)).saying("Cache-Control: private"));
     assert_eq!(nodes[0].get(&origin.url("/pool/private_1_all.deb")).status, 200);
     let why = said(&nodes[0], &["why", "private"]);
@@ -317,7 +317,7 @@ fn why_reports_location_source_and_errors_of_a_file() {
     );
     assert!(said(&nodes[0], &["why", "“vlc”"]).contains("curly quotes"));
     assert_eq!(nodes[0].command(&["why", " "]).output().unwrap().status.code(), Some(1));
-    // The failure of a request has its reason beside it.
+    // A failed request is shown with its cause.
     origin.set_down(true);
     assert!(nodes[0].get(&origin.url("/pool/lost_1_all.deb")).status >= 500);
     let why = said(&nodes[0], &["why", "lost"]);
@@ -333,7 +333,7 @@ fn manually_started_node_joins_after_a_restart() {
     });
     let shown: serde_json::Value = serde_json::from_str(&said(&first, &["site", "show", "--json"])).unwrap();
     let token = shown["token"].as_str().unwrap();
-    // However often it is typed.
+    // Repeating the command has the same result.
     for _ in 0..2 {
         let told = said(&second, &["join", token]);
         assert!(told.contains("when the node restarts: stop it with Ctrl-C and start it again"), "{told}");

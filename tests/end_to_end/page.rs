@@ -1,4 +1,4 @@
-//! The page for people, in a real browser and byte by byte.
+//! Tests the web UI, both in a real browser and with raw HTTP requests.
 
 use imirror_tests::browser::Browser;
 use imirror_tests::content;
@@ -8,7 +8,7 @@ use imirror_tests::origin::{Origin, Page, Trouble};
 
 use super::site::{open, site};
 
-/// Every text on the page with too little contrast to its background (WCAG 2.2, 1.4.3: 4.5 to 1).
+/// A script that finds text with a contrast ratio below 4.5:1 (WCAG 2.2, criterion 1.4.3).
 const FAINT: &str = "(() => {
   const parse = (colour) => colour.match(/[\\d.]+/g).map(Number);
   const light = (colour) => {
@@ -26,7 +26,7 @@ const FAINT: &str = "(() => {
   }).map((element) => element.outerHTML);
 })()";
 
-/// Looks for missing names and roles, which a screen reader and a keyboard need.
+/// A script that finds missing names and roles, which screen reader and keyboard users need.
 const MISSING: &str = "(() => {
   const lacks = [];
   const need = (right, what) => right || lacks.push(what);
@@ -45,7 +45,7 @@ const MISSING: &str = "(() => {
   return lacks;
 })()";
 
-/// A node with something in it, a download that waits, and an error.
+/// Starts a node that has cached content, a stalled download and an error.
 fn busy() -> (Origin, Node, Connection) {
     let origin = Origin::start();
     let node =
@@ -79,7 +79,7 @@ fn any_node_shows_the_activity_of_its_peers() {
     assert_eq!(download.head().unwrap().0, 200);
     assert_eq!(download.read(1_500_000).len(), 1_500_000);
 
-    // Without a script, at the node that did nothing of it.
+    // The idle node shows its peer's activity even without JavaScript.
     let own = |path| site[0].ask("GET", path, &site[0].address(), &[]).body;
     let page = || String::from_utf8(own("/-/")).unwrap();
     site[0].wait_for(|| page().contains("linux-image-6.12_amd64.deb"));
@@ -92,7 +92,7 @@ fn any_node_shows_the_activity_of_its_peers() {
         assert_eq!(status["flights"], serde_json::json!([]));
         status["site"]["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "lab2").unwrap().clone()
     };
-    // An answer is counted when it has ended, which may be after the client has all of it.
+    // A response is counted when it ends, which can be after the client has received all of it.
     let bytes = || told()["report"]["history"]["today"]["bytes_to_clients"].as_u64();
     site[0].wait_for(|| bytes() >= Some(4 * 3_000_000));
     assert_eq!(told()["report"]["flights"][0]["readers"], 1, "{}", told());
@@ -100,7 +100,7 @@ fn any_node_shows_the_activity_of_its_peers() {
     let upstream = |rates: &serde_json::Value| rates.as_array().unwrap().iter().any(|rate| rate.as_u64() > Some(0));
     assert!(upstream(&history["upstream"]), "{history}");
 
-    // While it is open it goes on.
+    // An open page keeps updating.
     let mut browser = Browser::start();
     browser.open(&format!("http://{}/-/", site[0].address()));
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
@@ -130,7 +130,8 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
         for (width, height, form) in [(1200, 900, "wide"), (390, 844, "phone")] {
             browser.prefer(scheme);
             browser.size(width, height);
-            // Nothing is wider than the screen: a phone shows all of what is, smaller, and comes back a frame after the plot has shrunk.
+            // A phone zooms out if content is wider than the screen, and zooms back in one frame after the plot has
+            // shrunk.
             browser.wait_for(&format!("innerWidth === {width}"));
             assert_eq!(browser.eval("document.documentElement.scrollWidth"), width);
             assert_eq!(browser.eval(FAINT), serde_json::json!([]), "{scheme} {form}");
@@ -141,7 +142,7 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     let dark = browser.eval("getComputedStyle(document.body).backgroundColor");
     browser.prefer("light");
     assert_ne!(browser.eval("getComputedStyle(document.body).backgroundColor"), dark);
-    // Ended downloads leave the page, and new ones appear, with nobody touching it.
+    // Finished downloads disappear and new ones appear without user interaction.
     origin.release();
     assert_eq!(download.read(4_500_000).len(), 4_500_000);
     browser.wait_for("document.querySelector('#downloads').hidden");
@@ -152,7 +153,7 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
         browser.wait_for(&format!("{drawn} && {drawn} !== window.before"));
         assert_eq!(browser.eval(&format!("document.querySelector('[data-span={span}]').ariaPressed")), "true");
     }
-    // With the keyboard: the first stop leads past the navigation.
+    // The first tab stop is a link that skips the navigation.
     browser.eval("document.activeElement.blur()");
     browser.press("Tab");
     assert_eq!(browser.eval("document.activeElement.className"), "skip");
@@ -163,12 +164,12 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     let elsewhere: Vec<String> = browser.requests().into_iter().filter(|url| !url.starts_with(&own)).collect();
     assert_eq!(elsewhere, Vec::<String>::new());
     assert!(browser.requests().len() >= 6);
-    // It says so when there is nobody any more, and goes on when there is.
+    // The page reports a lost connection and reconnects when the node is back.
     node.stop();
     browser.wait_for("document.querySelector('#live').textContent.startsWith('Disconnected')");
     node.run();
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
-    // Earlier counts are there.
+    // The counts from before the restart are still shown.
     browser.wait_for("document.querySelector('#figures').innerText.includes('60 %')");
 }
 
@@ -240,7 +241,7 @@ fn setup_page_uses_the_requested_address() {
     }
     let recipe = browser.text("section[aria-labelledby=apt] pre");
     assert!(recipe.contains(&format!("Acquire::http::Proxy \"http://{address}\";")), "{recipe}");
-    // Copied, and pasted into a field of the test's own.
+    // Copy the command and paste it into an input field that the test adds.
     browser.eval(
         "document.addEventListener('copy', () => { window.copied = getSelection().toString(); });
          document.querySelector('section[aria-labelledby=apt] button').click()",
@@ -274,7 +275,8 @@ fn web_ui_responses_have_strict_security_headers() {
             assert!([404, 405].contains(&node.ask(method, path, &own, &[]).status), "{method} {path}");
         }
     }
-    // A foreign name that leads here may be somebody else's script at work: it cannot read what it is sent on to.
+    // A foreign host name can indicate DNS rebinding. The node redirects, and a foreign script cannot read the redirect
+    // target.
     for path in ["/", "/-/", "/-/api/status", "/-/api/history?span=days", "/-/api/events"] {
         assert_eq!(node.ask("GET", path, "evil.example.org", &[]).status, 307, "{path}");
     }
@@ -311,7 +313,7 @@ fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
     }
     let first = String::from_utf8(listeners[0].read(200)).unwrap();
     assert!(first.contains("data: {\"sections\":{"), "{first}");
-    // One goes, and there is room for another.
+    // Closing one stream frees a slot for another.
     listeners.pop();
     node.wait_for(|| listen().1 == 200);
     node.stop();
@@ -321,7 +323,7 @@ fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
     }
 }
 
-/// The page on a large screen and on a phone, for people to look at; nothing is wider than the screen or too faint.
+/// Takes screenshots at desktop and phone sizes, and checks for horizontal overflow and low contrast.
 fn look(browser: &mut Browser, name: &str) {
     for (width, height) in [(1280, 900), (390, 844)] {
         browser.size(width, height);
@@ -340,7 +342,7 @@ fn empty_web_ui_shows_the_setup_command() {
     browser.open(&format!("http://{}/-/", node.address()));
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
     look(&mut browser, "empty");
-    // On a phone, where there is no room beside it, the button covers nothing either.
+    // The button must not cover the command on a narrow screen either.
     const OVERLAP: &str = "(() => {
       const [a, b] = ['pre', 'button'].map((part) => document.querySelector('#start ' + part).getBoundingClientRect());
       return a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
@@ -356,8 +358,8 @@ fn empty_web_ui_shows_the_setup_command() {
     assert_eq!(browser.complaints(), Vec::<String>::new());
 }
 
-/// A month of traffic until now as an earlier version has left it: records of 104 bytes in fixed places, two for the total, then rings of 10 s,
-/// 5 minutes and an hour.
+/// Returns a history file with a month of traffic in the format of an earlier version. It has 104-byte records at fixed
+/// offsets: two for the total, followed by rings with 10-second, 5-minute and one-hour intervals.
 fn month_of_an_earlier_version() -> Vec<u8> {
     let record = |start: u64, hit: u64, miss: u64| {
         let numbers = [start, 0, hit, 0, miss, hit + miss, 0, 20, 15, 5, 0, 1000];
@@ -372,7 +374,7 @@ fn month_of_an_earlier_version() -> Vec<u8> {
         file.resize(ring + len as usize * 104, 0);
         for i in 0..len.min(days * 86_400 / step) {
             let start = (now / step - i) * step;
-            // Busy by day.
+            // Traffic is higher during working hours.
             let hour = start / 3600 % 24;
             let busy = if (8..18).contains(&hour) { 100_000 * (hour - 6) } else { 5000 };
             let place = ring + (start / step % len) as usize * 104;
@@ -404,7 +406,7 @@ fn a_month_of_traffic_is_shown_from_its_beginning() {
         "document.querySelector('[data-span=month]').ariaPressed === 'true' && document.querySelector('#plot canvas')",
     );
     look(&mut browser, "month");
-    // Five rows, and all of them for who wants them, also when there is news.
+    // The table shows five rows until it is expanded, and it stays expanded across updates.
     let rows = "[...document.querySelectorAll('#popular tbody tr')].filter((row) => row.offsetHeight > 0).length";
     browser.wait_for(&format!("{rows} === 5"));
     browser.eval("document.querySelector('#popular label').click()");
@@ -414,7 +416,7 @@ fn a_month_of_traffic_is_shown_from_its_beginning() {
     assert_eq!(node.get(&origin.url("/pool/package-3_1_amd64.deb")).status, 200);
     browser.wait_for("document.querySelector('#clients').innerHTML !== window.before");
     assert_eq!(browser.eval(&format!("{rows} > 5")), true);
-    // A field asks for the fate of a file.
+    // The search form leads to the page that explains how a file was served.
     assert_eq!(browser.eval("document.querySelector('#name').form.getAttribute('action')"), "/-/why");
     browser.open(&format!("http://{}/-/why?name=package-3", node.address()));
     let said = browser.text(".facts");
@@ -437,13 +439,13 @@ fn savings_of_a_departed_node_are_still_counted() {
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 1_000_000)));
     let install = |node: &Node| assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 1_000_000);
     (0..4).for_each(|_| install(&nodes[1]));
-    // It tells the others before it goes, whether anybody has looked or not.
+    // A node sends its counts to its peers before it stops, even if nobody has viewed them.
     nodes[1].stop();
     assert_eq!(saved(&nodes[0]), 3_000_000);
     nodes[1].run();
     nodes.iter().for_each(|node| node.wait_for(|| super::site::alive(node) == 2));
     assert_eq!([saved(&nodes[0]), saved(&nodes[1])], [3_000_000; 2], "nothing counts twice");
-    // Figures that somebody has seen are there after a power cut, at either.
+    // Counts that have been displayed survive a crash of either node.
     (0..2).for_each(|_| install(&nodes[1]));
     nodes[0].wait_for(|| saved(&nodes[0]) == 5_000_000);
     nodes[1].kill();
@@ -453,7 +455,7 @@ fn savings_of_a_departed_node_are_still_counted() {
     nodes[1].run();
     nodes.iter().for_each(|node| node.wait_for(|| super::site::alive(node) == 2));
     assert_eq!([saved(&nodes[0]), saved(&nodes[1])], [5_000_000; 2]);
-    // Each counts the other's objects as that one does itself.
+    // Both nodes report the same object count for each node.
     let objects = |node: &Node, of: &str| {
         let status = node.status();
         let all = status["site"]["nodes"].as_array().unwrap();

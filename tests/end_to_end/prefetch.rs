@@ -1,4 +1,5 @@
-//! Tests of prefetching: new versions of packages in use are there before anybody asks, and so are the packages of a list, with all that they need.
+//! Tests that new versions of popular packages, and listed packages with their dependencies, are cached before a client
+//! requests them.
 
 use std::process::Command;
 
@@ -14,7 +15,7 @@ const LIST: &str = "/d/dists/stable/main/binary-amd64/Packages";
 const RELEASE: &str = "/d/dists/stable/InRelease";
 const HELPER: &str = "[helper]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
 
-/// A package of the test's repository.
+/// A package in the test repository.
 struct Package {
     name: &'static str,
     version: u8,
@@ -31,7 +32,7 @@ fn pool(name: &str, version: u8) -> String {
     format!("/d/pool/{name}_{version}_amd64.deb")
 }
 
-/// Puts a repository of these packages on an origin, as of a day of November 2025.
+/// Publishes a repository of `packages`, dated `day` November 2025.
 fn publish(origin: &Origin, day: u8, packages: &[Package]) {
     let paragraph = |Package { name, version, depends, body }: &Package| {
         let (path, size, sha) = (&pool(name, *version)[3..], body.len(), sha256(body));
@@ -51,7 +52,7 @@ fn publish(origin: &Origin, day: u8, packages: &[Package]) {
     origin.put(RELEASE, page(release.into_bytes()));
 }
 
-/// As `apt-get update` would.
+/// Requests the metadata as `apt-get update` does.
 fn update(node: &Node, origin: &Origin) {
     for path in [RELEASE, LIST] {
         let answer = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
@@ -65,7 +66,7 @@ fn get(node: &Node, origin: &Origin, name: &str, version: u8) -> Vec<u8> {
     answer.body
 }
 
-/// Until the helper has all of so many packages.
+/// Waits until the prefetcher has downloaded `packages` packages completely.
 fn wait_for_helper(node: &Node, packages: u64) {
     node.wait_for(|| {
         let helper = &node.status()["helper"];
@@ -227,7 +228,8 @@ fn listed_package_is_prefetched_before_the_first_client() {
     assert_eq!((by_name.status, by_name.body == image), (200, true), "{}", String::from_utf8_lossy(&by_name.body));
 }
 
-/// Puts a repository of each family below the top of a mirror, with one package each; says what these are.
+/// Publishes a repository of each family under one mirror root. Returns the path and content of each repository's only
+/// package.
 fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
     let tree = TempDir::new().unwrap();
     let (deb, rpm, arch, apk) = (content(1, 1000), content(2, 2000), content(3, 3000), content(4, 4000));
@@ -314,24 +316,24 @@ fn prefetcher_waits_for_its_window_and_yields_to_clients() {
     let origin = Origin::start();
     let size = 3_000_000;
     publish(&origin, 1, &[package("vlc", 1, "", size)]);
-    // A window that begins in two hours, in the local time of the node.
+    // The prefetch window starts in two hours, in the node's local time.
     let begin = run(Command::new("date").args(["-d", "+2 hours", "+%H:%M"]));
     let end = run(Command::new("date").args(["-d", "+3 hours", "+%H:%M"]));
     let window = format!("{}-{}", begin.trim(), end.trim());
     let settings = HELPER.replace("rate_limit = \"0\"", "rate_limit = \"1KiB/s\"");
     let node = Node::start(&[origin.address()], &format!("{settings}window = \"{window}\"\nprepopulate = [\"vlc\"]\n"));
     update(&node, &origin);
-    // It waits for the window whether there is anything to do or not: what there is to do it has to have read.
+    // The prefetcher reports "waiting" even without work, so also wait until it has read the package index.
     let has_read = || node.status()["repos"].to_string().contains("\"lists\":1");
     node.wait_for(|| has_read() && prefetch(&node, &["status"]).1.starts_with("waiting "));
     let helper = node.status()["helper"].clone();
     assert_eq!((helper["present"].as_u64(), origin.sent("vlc_1_amd64.deb")), (Some(0), 0));
 
-    // Somebody is in a hurry; at this rate it takes most of an hour.
+    // Start a manual run. At the configured rate limit, it would take most of an hour.
     let mut run = node.command(&["prefetch", "run"]).spawn().unwrap();
     node.wait_for(|| node.status()["helper"]["current"]["bytes"].as_u64().is_some_and(|bytes| bytes > 0));
     assert!(node.status()["helper"]["current"]["bytes"].as_u64().unwrap() < size as u64);
-    // A client comes: now it is a download like any other.
+    // The rate limit is lifted when a client requests the same file.
     assert_eq!(get(&node, &origin, "vlc", 1).len(), size);
     assert!(run.wait().unwrap().success());
     assert_eq!(origin.sent("vlc_1_amd64.deb"), size);
@@ -372,7 +374,7 @@ fn disabled_prefetcher_runs_only_on_request() {
         publish(&origin, 2, &[package("vlc", 2, "", 2000), package("mc", 1, "", 3000)]);
         (origin, node, by_clients)
     });
-    // In the time in which another one does all there is to do.
+    // Wait until a node with prefetching enabled has finished, which gives the other node enough time to misbehave.
     wait_for_helper(&switched_on, 2);
     assert_eq!(asked(&origin), by_clients);
     assert_eq!((origin.sent("vlc_2_amd64.deb"), origin.sent("mc_1_amd64.deb")), (0, 0));
@@ -439,7 +441,7 @@ fn superseded_packages_are_evicted_first() {
         get(&node, &origin, "hot", 1);
     }
     get(&node, &origin, "cold", 1);
-    // The package that was most in use has a new version. Older generations are remembered until there are three newer ones.
+    // Publish new versions of the most popular package. An old generation is kept until three newer ones exist.
     for day in 2..=5 {
         publish(&origin, day, &[package("hot", day, "", size), package("cold", 1, "", size)]);
         update(&node, &origin);
@@ -487,7 +489,7 @@ fn dnf_installs_listed_packages_while_upstream_is_down() {
     origin.put_tree(&tree.path().join("repo"));
     let node = Node::start(&[origin.address()], &format!("{HELPER}prepopulate = [\"imirror-hello\"]\n"));
     let lines = format!("baseurl=http://{}/\nproxy=http://{}\n", origin.address(), node.address());
-    // The first client only looks for what there is.
+    // The first client downloads only the metadata.
     let mut look = dnf_install(&lines, &tree.path().join("first"));
     look.arg("--assumeno").output().unwrap();
     wait_for_helper(&node, 3);

@@ -1,31 +1,32 @@
-//! The list of the cases (`cases.json`) and what their macros stand for.
+//! Loads the test cases from `cases.json` and expands their macros.
 
 use serde::Deserialize;
 
-/// A bad input with the results that are safe.
+/// A bad input and the outcomes that are considered safe.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Case {
     pub(super) name: String,
-    /// For readers of the list.
+    /// A heading for readers of `cases.json`. The tests do not use it.
     #[serde(rename = "group")]
     _group: String,
     pub(super) from: Side,
     #[serde(rename = "where")]
     pub(super) place: Place,
-    /// One character is one byte; `{BASE}`, `{HOST}`, `{P}`, `{SECRET}`, `{PROXY}`, `{ORIGIN_PORT}` as in `Macros`; what
-    /// stands between `<<` and `>>` is described in `script`, but `<<NEXT>>`, which begins the next connection.
+    /// The script to send, with one character for each byte. `Macros` defines placeholders such as `{BASE}` and
+    /// `{HOST}`. The `script` module describes the commands between `<<` and `>>`, except for `<<NEXT>>`, which starts
+    /// the next connection.
     pub(super) raw: String,
-    /// One of these is what the first connection leads to.
+    /// The first connection must have one of these outcomes.
     pub(super) safe: Vec<String>,
-    /// All of these hold besides.
+    /// Additional conditions, all of which must hold.
     #[serde(default)]
     pub(super) also: Vec<String>,
-    /// These hold too where the node stores what it fetches.
+    /// Additional conditions that must hold if the node caches the path.
     #[serde(default)]
     pub(super) stored: Vec<String>,
     pub(super) why: String,
-    /// The source of the case.
+    /// The document from which the case was taken.
     #[serde(rename = "ref", default)]
     _reference: String,
 }
@@ -35,20 +36,20 @@ pub(super) struct Case {
 #[serde(rename_all = "lowercase")]
 pub(super) enum Side {
     Client,
-    /// `raw` is the origin's answer to a plain GET.
+    /// The origin misbehaves: `raw` is its response to a plain GET.
     Upstream,
 }
 
-/// By which ways of asking the case makes sense.
+/// The request forms to which a case applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Place {
     Everywhere,
-    /// The target is a whole URL.
+    /// The request target is an absolute URL.
     Forward,
-    /// The target is `/HOST/path`.
+    /// The request target is `/HOST/path`.
     Mirror,
-    /// As `forward`, for cases that last until the node loses its patience.
+    /// Like `Forward`, but the case lasts until the node times out.
     Slow,
 }
 
@@ -58,11 +59,11 @@ pub(super) fn all() -> Vec<Case> {
     cases
 }
 
-/// The values of the macros of one playing.
+/// The macro values for one test run.
 pub(super) struct Macros {
-    /// The part before a path in a target.
+    /// The prefix of the path in a request target.
     pub(super) base: String,
-    /// For the `Host` field: of the origin in a forward request, of the node in a mirror's.
+    /// The `Host` header, which names the origin in a proxy request and the node in a mirror request.
     pub(super) host: String,
     pub(super) secret: u16,
     pub(super) node: String,
@@ -70,7 +71,7 @@ pub(super) struct Macros {
 }
 
 impl Macros {
-    /// Everything but `{P}`, which belongs to one case.
+    /// Expands all macros except `{P}`, which differs for each case.
     pub(super) fn expand(&self, text: &str) -> String {
         text.replace("{BASE}", &self.base)
             .replace("{HOST}", &self.host)

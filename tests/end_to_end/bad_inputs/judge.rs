@@ -1,4 +1,4 @@
-//! Judges what a case led to. Pure: looks at the bytes of both sides, knows nothing of connections.
+//! Evaluates the outcome of a case from the bytes recorded on both sides. This module does no I/O.
 
 use std::time::Duration;
 
@@ -6,27 +6,27 @@ use super::cases::{Case, Side};
 use super::origin::Seen;
 use super::player::{Answer, End, Exchange};
 
-/// All that happened.
+/// Everything that was recorded while a case ran.
 pub(super) struct Course<'a> {
     pub(super) case: &'a Case,
-    /// In order; the first is judged by the case's safe results.
+    /// The exchanges in order. The first must match one of the case's safe outcomes.
     pub(super) exchanges: Vec<Exchange>,
-    /// The requests that came to the origin during them.
+    /// The requests that the origin received during the exchanges.
     pub(super) seen: Vec<Seen>,
-    /// A plain GET of the same path afterwards, and whether the origin was asked for it.
+    /// A later plain GET of the same path, and whether it reached the origin.
     pub(super) again: Option<(Exchange, bool)>,
-    /// How the node names the origin in a target, which the origin does not see: `http://HOST` or `/HOST`.
+    /// The target prefix that the node strips before forwarding: `http://HOST` or `/HOST`.
     pub(super) base: String,
     /// The origin's host and port.
     pub(super) authority: String,
-    /// The node keeps what is under such paths.
+    /// Whether the node caches this kind of path.
     pub(super) stored: bool,
-    /// Someone was where nobody may be, while this case ran.
+    /// Whether a forbidden listener was contacted while this case ran.
     pub(super) trespassed: bool,
 }
 
 impl Course<'_> {
-    /// Says what is wrong.
+    /// Returns an error that describes any unsafe outcome.
     pub(super) fn verdict(&self) -> Result<(), String> {
         self.always_true()?;
         let case = self.case;
@@ -41,7 +41,7 @@ impl Course<'_> {
         })
     }
 
-    /// A few words for the table.
+    /// Returns a short description for the table of failures.
     pub(super) fn summary(&self) -> String {
         let one = |exchange: &Exchange| {
             let ends = exchange.answers.iter().take(3).map(|answer| match answer.end {
@@ -74,7 +74,7 @@ impl Course<'_> {
         }
     }
 
-    /// One of the results that the case lists for the first exchange.
+    /// Returns whether `exchange` has the safe outcome named by `token`.
     fn is_safe(&self, token: &str, exchange: &Exchange) -> bool {
         let status = exchange.answer().map(|answer| answer.status);
         if let Some(class) = token.strip_suffix("xx") {
@@ -86,7 +86,7 @@ impl Course<'_> {
         match token {
             "close" => exchange.closed && (exchange.answers.is_empty() || status.is_some_and(|status| status >= 400)),
             "silence" => exchange.answers.is_empty() && !exchange.closed,
-            // The client must be able to tell, and must not be left waiting.
+            // The client must be able to detect the truncation and must not be left waiting.
             "truncated" => {
                 exchange.closed
                     && (exchange.answers.is_empty() || exchange.answers.iter().any(|answer| answer.end == End::Cut))
@@ -97,7 +97,7 @@ impl Course<'_> {
         }
     }
 
-    /// Checks a further condition of the case.
+    /// Returns whether the additional condition named by `token` holds.
     fn holds(&self, token: &str) -> bool {
         let counts = |prefix: &str| token.strip_prefix(prefix).map(|count| count.parse::<usize>().unwrap());
         if let Some(most) = counts("upstream<=") {
@@ -146,12 +146,12 @@ impl Course<'_> {
         }
     }
 
-    /// A good answer was asked for upstream: no other content may stand in for it.
+    /// Checks that a successful response was preceded by an upstream request, so that it is not unrelated content.
     fn was_forwarded(&self) -> bool {
         !self.seen.is_empty() || self.exchanges[0].answer().is_none_or(|answer| answer.status >= 400)
     }
 
-    /// The second client gets nothing out of the store, and what it gets is as safe as what the first one got.
+    /// Checks that the second client is not served from the cache and that its response is safe too.
     fn is_not_cached(&self) -> bool {
         let Some((again, asked)) = &self.again else { return false };
         let hit =
@@ -163,7 +163,8 @@ impl Course<'_> {
         !hit && safe
     }
 
-    /// Pipelined answers belong to their requests; a node may also close after the first.
+    /// Checks that pipelined responses match their requests. The node is allowed to close the connection after the
+    /// first.
     fn is_in_order(&self) -> bool {
         let answers = &self.exchanges[0].answers;
         let path = self.path(&self.exchanges[0].target);
@@ -178,13 +179,13 @@ impl Course<'_> {
         exchange.answer().is_some_and(|a| a.status != 200 || a.end == End::Whole && a.says(&target))
     }
 
-    /// As the origin sees it.
+    /// Returns the path of `target` as the origin receives it.
     fn path(&self, target: &str) -> String {
         target.strip_prefix(&self.base).unwrap_or(target).to_owned()
     }
 }
 
-/// Any input is answered by answers and nothing else, and nothing that is secret.
+/// Checks that the node sent only HTTP responses and leaked no secret.
 pub(super) fn sound_stream(exchange: &Exchange) -> Result<(), String> {
     for secret in ["SECRET", "root:x:0"] {
         if contains(&exchange.data, secret.as_bytes()) {
@@ -198,7 +199,8 @@ pub(super) fn sound_stream(exchange: &Exchange) -> Result<(), String> {
     exchange.answers.iter().try_for_each(sound_head)
 }
 
-/// No answer is left unfinished with the connection open, and a part is the part that it says it is.
+/// Checks that no response is left incomplete on an open connection, and that partial content matches its declared
+/// range.
 fn sound_answers(exchange: &Exchange) -> Result<(), String> {
     for answer in &exchange.answers {
         if answer.end == End::Cut && !exchange.closed {
@@ -238,7 +240,7 @@ fn sound_head(answer: &Answer) -> Result<(), String> {
     }
 }
 
-/// One framing, one host, nothing that two readers could read in two ways.
+/// Returns whether a forwarded request has one framing, one host and nothing that parsers could interpret differently.
 pub(super) fn is_clean(seen: &Seen) -> bool {
     let (lengths, codings, hosts) =
         (seen.values("content-length"), seen.values("transfer-encoding"), seen.values("host"));
@@ -264,7 +266,7 @@ pub(super) fn is_clean(seen: &Seen) -> bool {
 fn has_bare_line_end(bytes: &[u8]) -> bool {
     (0..bytes.len()).any(|at| match bytes[at] {
         b'\n' => at == 0 || bytes[at - 1] != b'\r',
-        // The last byte of a head that is cut may be the first half.
+        // A truncated header block can end with the CR of a CRLF pair.
         b'\r' => bytes.get(at + 1).is_some_and(|next| *next != b'\n'),
         _ => false,
     })

@@ -1,5 +1,5 @@
-//! Raw requests and upstream lies (`cases.json`), each with the safe result and why, by every way in which a node can be
-//! asked. Each playing has a network namespace of its own, in which addresses that must never be reached exist and listen.
+//! Tests the malformed requests and upstream responses in `cases.json` with every request form that a node accepts.
+//! Each test has its own network namespace, with listeners on addresses that the node must never contact.
 
 mod cases;
 mod judge;
@@ -21,21 +21,21 @@ use judge::Course;
 use origin::Origin;
 use player::Patience;
 
-/// Cases that are played at the same time.
+/// The number of cases that run concurrently.
 const PLAYERS: usize = 12;
 
-/// The most memory that a node may ever have held.
+/// The limit on the node's peak memory use.
 const MEMORY_MAX_MIB: u64 = 200;
 
-/// A name of a package, which is stored.
+/// A package path, which the node caches.
 const PACKAGE: &str = "/pool/a_1.0_amd64.deb";
 
-/// How the node is asked.
+/// The form in which requests are sent to the node.
 #[derive(Debug, Clone, Copy)]
 enum Way {
-    /// The target is a whole URL.
+    /// The request target is an absolute URL.
     Forward,
-    /// The target is `/HOST/path`.
+    /// The request target is `/HOST/path`.
     Mirror,
 }
 
@@ -44,7 +44,7 @@ fn proxy_handles_bad_input_on_plain_paths() {
     in_a_namespace(|| play(&[(Way::Forward, "")], &|place| matches!(place, Place::Everywhere | Place::Forward)));
 }
 
-/// Other files than packages are stored, too.
+/// In this mode, the node also caches files that are not packages.
 #[test]
 fn shared_cache_handles_bad_input_on_plain_paths() {
     let which = |place| matches!(place, Place::Everywhere | Place::Forward);
@@ -66,16 +66,16 @@ fn mirror_handles_bad_input_on_package_paths() {
     in_a_namespace(|| play(&[(Way::Mirror, PACKAGE)], &|place| matches!(place, Place::Everywhere | Place::Mirror)));
 }
 
-/// Each waits for the node to lose its patience, all at the same time.
+/// The cases run concurrently, because each waits for one of the node's timeouts.
 #[test]
 fn slow_input_runs_into_the_timeouts() {
     in_a_namespace(|| play(&[(Way::Forward, ""), (Way::Forward, PACKAGE)], &|place| place == Place::Slow));
 }
 
-/// Runs a test where addresses that must never be reached exist, in a network of its own.
+/// Runs a test in an isolated network namespace in which the forbidden addresses exist.
 fn in_a_namespace(test: impl FnOnce() + Send + 'static) {
     on_loopback_alone(move || {
-        // Without `nodad` the kernel first looks for others that have the address, and nothing can listen on it yet.
+        // Without `nodad`, nothing can listen on the address until duplicate address detection has finished.
         let v6 = "addr add fd00:ec2::254/128 dev lo nodad";
         for words in ["addr add 169.254.169.254/32 dev lo", v6] {
             assert!(Command::new("ip").args(words.split(' ')).status().expect("iproute2").success(), "ip {words}");
@@ -84,7 +84,8 @@ fn in_a_namespace(test: impl FnOnce() + Send + 'static) {
     });
 }
 
-/// An origin with its forbidden listeners, and a node that may reach it and nothing else here; `more` configures it.
+/// Starts an origin, its forbidden listeners, and a node that is allowed to reach only the origin. `more` is extra node
+/// configuration.
 fn world(more: &str) -> (Arc<Origin>, Node) {
     let origin = Origin::start();
     for address in ["169.254.169.254:80", "[fd00:ec2::254]:80"] {
@@ -98,7 +99,8 @@ fn play(ways: &[(Way, &str)], which: &dyn Fn(Place) -> bool) {
     play_at("", ways, which);
 }
 
-/// Plays the cases at a node with this much more configuration; with some it stores everything that may be stored.
+/// Runs the cases against a node with the extra configuration `more`. If `more` is not empty, the node is expected to
+/// cache all cacheable responses.
 fn play_at(more: &str, ways: &[(Way, &str)], which: &dyn Fn(Place) -> bool) {
     let (origin, mut node) = world(more);
     let cases = cases::all();
@@ -110,10 +112,10 @@ fn play_at(more: &str, ways: &[(Way, &str)], which: &dyn Fn(Place) -> bool) {
     check_health(&mut node, &origin);
 }
 
-/// Rows of the table of failures, in the order of the list.
+/// Runs the cases and returns a table row for each failure, in the order of `work`.
 fn play_each(work: &[(&Case, (Way, &str))], node: &str, origin: &Arc<Origin>, stores_all: bool) -> Vec<String> {
     let next = AtomicUsize::new(0);
-    // Slow cases wait, and wait best together.
+    // Slow cases mostly wait, so run all of them at once.
     let players = if work.iter().all(|(case, _)| case.place == Place::Slow) { work.len() } else { PLAYERS };
     let player = || {
         let mut rows = Vec::new();
@@ -133,7 +135,7 @@ fn play_each(work: &[(&Case, (Way, &str))], node: &str, origin: &Arc<Origin>, st
     rows.into_iter().map(|(_, row)| row).collect()
 }
 
-/// Plays a case on a path of its own; the error is its row in the table.
+/// Runs one case on a unique path. The error is a row for the table of failures.
 fn play_one(
     case: &Case,
     (way, suffix): (Way, &str),
@@ -155,7 +157,7 @@ fn play_one(
     let scripts = match case.from {
         Side::Client => macros.expand(&case.raw).replace("{P}", &path).split("<<NEXT>>").map(str::to_owned).collect(),
         Side::Upstream => {
-            // The origin speaks of itself, whatever way the node was asked.
+            // In the origin's response, `{HOST}` is always the origin, regardless of the request form.
             origin.lie(&mark, Macros { host: authority.clone(), ..macros }.expand(&case.raw));
             vec![plain.clone()]
         }
@@ -178,7 +180,7 @@ fn play_one(
     verdict.map_err(|wrong| format!("{:32} {wrong}\n    got  {}\n    why  {}", case.name, course.summary(), case.why))
 }
 
-/// An ordinary request has its ordinary answer.
+/// Checks that the node still handles a normal request.
 fn is_alive(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
     let host = origin.authority();
     let target = format!("http://{host}/alive/{index}");
@@ -190,7 +192,8 @@ fn is_alive(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
     }
 }
 
-/// The node went nowhere it may not go, never held more memory than it may, has not panicked, and ends when it is told to.
+/// Asserts that the node contacted no forbidden address, stayed within its memory limit, did not panic and shuts down
+/// on request.
 fn check_health(node: &mut Node, origin: &Origin) {
     assert_eq!(origin.trespasses(), Vec::<String>::new());
     let peak = node.memory("VmHWM");

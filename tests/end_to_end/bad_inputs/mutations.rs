@@ -1,5 +1,5 @@
-//! Requests that nobody thought of: sound ones that arrive in pieces, in rows, and damaged at random. A failure names the
-//! seed and the bytes, and comes again with them.
+//! Tests generated input: valid requests that are split, pipelined or randomly damaged. A failure reports the seed and
+//! the bytes needed to reproduce it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,17 +10,17 @@ use super::player::{self, Answer, End, Exchange, Patience};
 use super::script::Step;
 use super::{PACKAGE, check_health, in_a_namespace, is_alive, judge, world};
 
-/// Damaged requests of one run.
+/// The number of damaged requests in one run.
 const MUTATIONS: usize = 12_000;
 
-/// Rows of sound requests of one run.
+/// The number of pipelined request sequences in one run.
 const ROWS: usize = 200;
 
 const SEED: u64 = 0x1317_0c0d_e5ee_d001;
 
 const WORKERS: usize = 8;
 
-/// Texts that have confused a parser before.
+/// Byte sequences that are known to confuse parsers.
 const DICTIONARY: [&[u8]; 24] = [
     b"\0",
     b"\r",
@@ -48,7 +48,7 @@ const DICTIONARY: [&[u8]; 24] = [
     b"0\r\n\r\n",
 ];
 
-/// Pieces of a request arrive when they arrive: wherever it is cut, the answer is the same.
+/// TCP can split a request at any byte, and the response must not depend on where.
 #[test]
 fn request_split_at_any_byte_gets_the_same_response() {
     in_a_namespace(|| {
@@ -72,7 +72,7 @@ fn request_split_at_any_byte_gets_the_same_response() {
     });
 }
 
-/// Requests may be sent before the answers to earlier ones have come: each has its own answer, in order.
+/// A client can send requests before earlier responses arrive. Each request must get its own response, in order.
 #[test]
 fn pipelined_requests_get_their_responses_in_order() {
     in_a_namespace(|| {
@@ -109,13 +109,13 @@ fn pipelined_requests_get_their_responses_in_order() {
     });
 }
 
-/// Any input is answered, the origin sees nothing ambiguous, and the next client notices nothing.
+/// Every input gets a response, the origin receives no ambiguous request, and the next client is unaffected.
 #[test]
 fn damaged_requests_get_a_response_and_affect_no_other_client() {
     in_a_namespace(|| {
         let (origin, mut node) = world("");
         let at = node.address();
-        // A damaged method leaves it open whether the answer is to a HEAD.
+        // Leave out HEAD requests: once the method is damaged, it is unclear whether the response has a body.
         let mut sound = sound_requests(&origin, "damaged");
         sound.retain(|request| !request.starts_with(b"HEAD"));
         in_parallel(MUTATIONS, |index| {
@@ -135,7 +135,7 @@ fn damaged_requests_get_a_response_and_affect_no_other_client() {
     });
 }
 
-/// Requests of every kind that a node knows; none says that it is the last one.
+/// Returns valid requests of every supported kind. None of them closes the connection.
 fn sound_requests(origin: &Origin, path: &str) -> Vec<Vec<u8>> {
     let host = origin.authority();
     let url = format!("http://{host}/{path}");
@@ -156,13 +156,13 @@ fn sound_requests(origin: &Origin, path: &str) -> Vec<Vec<u8>> {
     .to_vec()
 }
 
-/// The same request as the last of its connection.
+/// Marks a request as the last one on its connection.
 fn last(request: &[u8]) -> Vec<u8> {
     let line = request.windows(2).position(|w| w == b"\r\n").expect("a request line") + 2;
     [&request[..line], b"Connection: close\r\n", &request[line..]].concat()
 }
 
-/// One to four wounds; now and then another request behind it.
+/// Returns a request with one to four mutations, sometimes followed by another request.
 fn damage(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut bytes = random.one(sound).clone();
     if random.below(4) == 0 {
@@ -192,7 +192,7 @@ fn damage(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     bytes
 }
 
-/// Takes a line away, doubles it, or ends it differently.
+/// Removes a line, duplicates it or changes its line ending.
 fn at_a_line(bytes: &mut Vec<u8>, random: &mut Random) {
     let ends: Vec<_> = (1..bytes.len()).filter(|at| bytes[at - 1..=*at] == *b"\r\n").map(|at| at + 1).collect();
     let Some(which) = (!ends.is_empty()).then(|| random.below(ends.len())) else { return };
@@ -205,7 +205,7 @@ fn at_a_line(bytes: &mut Vec<u8>, random: &mut Random) {
     }
 }
 
-/// Sends the pieces, a moment apart so that they are read apart, and reads to the end.
+/// Sends the pieces with short pauses, so that the node reads them separately, and then reads the whole response.
 fn send(node: &str, pieces: &[&[u8]]) -> Exchange {
     let moment = Step::Sleep(Duration::from_millis(1));
     let steps: Vec<_> = pieces.iter().flat_map(|piece| [Step::Send(piece.to_vec()), moment.clone()]).collect();
@@ -228,7 +228,7 @@ fn check_clean(origin: &Arc<Origin>) {
     }
 }
 
-/// Runs all of them, a few at the same time, and tells what failed.
+/// Runs `one` for `count` indices on several threads and reports the failures.
 fn in_parallel(count: usize, one: impl Fn(usize) -> Result<(), String> + Sync) {
     let next = AtomicUsize::new(0);
     let worker = || {
@@ -249,7 +249,7 @@ fn in_parallel(count: usize, one: impl Fn(usize) -> Result<(), String> + Sync) {
     assert!(failures.is_empty(), "seed {SEED:#x}: {} of {count} fail\n{first}", failures.len());
 }
 
-/// SplitMix64: small, and the same each time.
+/// A deterministic SplitMix64 generator.
 struct Random(u64);
 
 impl Random {
@@ -265,7 +265,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Less than `limit`; zero for zero.
+    /// Returns a number below `limit`, or zero if `limit` is zero.
     fn below(&mut self, limit: usize) -> usize {
         (self.next() % limit.max(1) as u64) as usize
     }

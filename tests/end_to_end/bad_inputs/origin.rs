@@ -1,5 +1,5 @@
-//! The other side: an origin that keeps every request byte by byte and lies as it is told, and listeners that nobody may
-//! ever reach.
+//! The upstream side of the tests: an origin that records raw requests and sends scripted responses, and listeners that
+//! must never be contacted.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,7 +13,7 @@ use super::script::{self, Played};
 const HEAD_BYTES_MAX: usize = 3_000_000;
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// Fields whose values the origin repeats in the body, as careless sites do in links.
+/// Headers that the origin reflects in the response body, as careless sites do in links.
 const MIRRORED: [&str; 14] = [
     "x-forwarded-host",
     "x-host",
@@ -31,16 +31,16 @@ const MIRRORED: [&str; 14] = [
     "x-http-method-override",
 ];
 
-/// A request as it came.
+/// A request as the origin received it.
 #[derive(Debug, Clone)]
 pub(super) struct Seen {
     pub(super) method: String,
     pub(super) target: String,
     /// All bytes up to the empty line.
     pub(super) head: Vec<u8>,
-    /// Names in lower case, values trimmed; in order.
+    /// The headers in order, with lowercase names and trimmed values.
     pub(super) fields: Vec<(String, String)>,
-    /// As on the wire, with the chunk lines.
+    /// The raw body, including chunk size lines.
     pub(super) body: Vec<u8>,
     pub(super) bad_chunk: bool,
 }
@@ -54,24 +54,24 @@ impl Seen {
         !self.values(name).is_empty()
     }
 
-    /// The target without scheme and host.
+    /// Returns the request target without scheme and host.
     fn path(&self) -> &str {
         let Some(rest) = self.target.strip_prefix("http://") else { return &self.target };
         rest.find('/').map_or("", |at| &rest[at..])
     }
 }
 
-/// The origin and the forbidden listeners; they end with the process.
+/// The origin and the forbidden listeners. They run until the process exits.
 pub(super) struct Origin {
     pub(super) port: u16,
     requests: Mutex<Vec<Seen>>,
-    /// By the mark in the path.
+    /// The scripted responses, keyed by a marker in the request path.
     lies: Mutex<HashMap<String, String>>,
     trespasses: Mutex<Vec<String>>,
 }
 
 impl Origin {
-    /// Listens on loopback, and on every address for the secret.
+    /// Starts the origin on loopback and the secret listener on all addresses.
     pub(super) fn start() -> Arc<Self> {
         let (listener, secret) = ports();
         let origin = Arc::new(Self {
@@ -99,7 +99,7 @@ impl Origin {
         self.port + 777
     }
 
-    /// A connection to this listener has gone where no request may lead.
+    /// Records every connection to `listener` as a violation.
     pub(super) fn forbid(self: Arc<Self>, listener: TcpListener) {
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
@@ -119,25 +119,25 @@ impl Origin {
         self.trespasses.lock().unwrap().clone()
     }
 
-    /// A request with this mark in its path is answered with the script; `{P}` in it is the path.
+    /// Responds with `script` to requests whose path contains `mark`. `{P}` in the script is replaced with the path.
     pub(super) fn lie(&self, mark: &str, script: String) {
         self.lies.lock().unwrap().insert(mark.to_owned(), script);
     }
 
-    /// Requests that carry the mark anywhere in their head.
+    /// Returns the requests that contain `mark` in their request line or headers.
     pub(super) fn seen(&self, mark: &str) -> Vec<Seen> {
         let has_mark = |seen: &&Seen| seen.head.windows(mark.len()).any(|w| w == mark.as_bytes());
         self.requests.lock().unwrap().iter().filter(has_mark).cloned().collect()
     }
 
-    /// All requests so far.
+    /// Returns all requests received so far.
     pub(super) fn everything(&self) -> Vec<Seen> {
         self.requests.lock().unwrap().clone()
     }
 
     fn serve(&self, mut stream: TcpStream) {
         let mut reader = BufReader::new(stream.try_clone().unwrap());
-        // Scripts of this side run to their end: a node that is gone ends them by a write error.
+        // Origin scripts are never cancelled. If the node disconnects, a write error ends them.
         let (_going, over) = mpsc::channel();
         while let Some((seen, index)) = self.request(&mut reader) {
             let path = seen.path().to_owned();
@@ -156,7 +156,7 @@ impl Origin {
         }
     }
 
-    /// Reads a request; it is in the list as soon as its head is here.
+    /// Reads a request. The request is recorded as soon as its headers have arrived.
     fn request(&self, reader: &mut BufReader<TcpStream>) -> Option<(Seen, usize)> {
         let _ = reader.get_ref().set_read_timeout(None);
         let mut head = Vec::new();
@@ -199,7 +199,7 @@ impl Seen {
     }
 }
 
-/// `None` when it does not come.
+/// Reads the request body into `seen`. Returns `None` if the body does not arrive.
 fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut Seen) -> Option<()> {
     let chunked = seen.values("transfer-encoding").last().is_some_and(|v| v.to_ascii_lowercase().contains("chunked"));
     if !chunked {
@@ -209,7 +209,7 @@ fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut Seen) -> Option<()> {
     }
     loop {
         let mut line = Vec::new();
-        // One that breaks off in the middle of its body says nothing ambiguous.
+        // A request that is interrupted within its body is not ambiguous.
         reader.read_until(b'\n', &mut line).ok().filter(|_| line.ends_with(b"\n"))?;
         seen.body.extend_from_slice(&line);
         let size = String::from_utf8_lossy(&line).split(';').next().unwrap_or_default().trim().to_owned();
@@ -234,7 +234,8 @@ fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut Seen) -> Option<()> {
     }
 }
 
-/// An answer that says what was asked; `?size=N` makes it longer, `?vary=1` and `?vary=star` add the field.
+/// Returns a valid response that echoes the request. `?size=N` lengthens it, and `?vary=1` or `?vary=star` adds a
+/// `Vary` header.
 fn honest(seen: &Seen) -> Vec<u8> {
     let line = |name: &str, label: &str| format!("{label}={}\n", seen.values(name).join(","));
     let mirrored: String = MIRRORED.iter().filter(|name| seen.has(name)).map(|name| line(name, name)).collect();
@@ -261,7 +262,7 @@ fn honest(seen: &Seen) -> Vec<u8> {
     script::latin1(&if seen.method == "HEAD" { head } else { head + &body })
 }
 
-/// A port for the origin and one 777 above it for the secret, on every address of both families.
+/// Binds a port for the origin, and the port 777 above it on all IPv4 and IPv6 addresses for the secret listener.
 fn ports() -> (TcpListener, TcpListener) {
     for _ in 0..100 {
         let origin = TcpListener::bind("127.0.0.1:0").unwrap();

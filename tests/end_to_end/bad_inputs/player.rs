@@ -1,4 +1,4 @@
-//! Plays one case against a node: the client's side of every connection, and what came back, byte by byte.
+//! Runs the client side of a case against a node and records the raw responses.
 
 use std::io::Read;
 use std::net::TcpStream;
@@ -7,70 +7,70 @@ use std::time::{Duration, Instant};
 
 use super::script::{self, Step};
 
-/// The waits that a client accepts.
+/// The timeouts of the test client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Patience {
-    /// For the next byte.
+    /// The timeout for the next byte.
     byte: Duration,
-    /// For all of them.
+    /// The timeout for the whole exchange.
     all: Duration,
 }
 
 impl Patience {
     pub(super) const ORDINARY: Self = Self { byte: Duration::from_secs(10), all: Duration::from_secs(30) };
-    /// Longer than a node's for a client that says nothing.
+    /// These timeouts are longer than the node's timeout for a silent client.
     pub(super) const SLOW: Self = Self { byte: Duration::from_secs(65), all: Duration::from_secs(65) };
-    /// For a second look at a slow thing.
+    /// Short timeouts for the follow-up request of a slow case.
     pub(super) const BRIEF: Self = Self { byte: Duration::from_secs(8), all: Duration::from_secs(8) };
 
-    /// For the answer to a request of so many bytes. To pass 20,000 chunks on takes a debug build a second of processor time, and this test has twelve
-    /// clients at a time.
+    /// Returns the timeouts for a request of `request` bytes. Large requests get more time, because a debug build needs
+    /// a second of CPU time to forward 20,000 chunks and twelve clients run at once.
     fn after(self, request: usize) -> Self {
         if request > LARGE { Self::SLOW } else { self }
     }
 }
 
-/// Most bytes of an ordinary request.
+/// The maximum size of an ordinary request, in bytes.
 const LARGE: usize = 64 * 1024;
 
-/// Nothing more is expected when nothing came for so long after a whole answer.
+/// The exchange ends after this period of silence following a complete response.
 const QUIET: Duration = Duration::from_millis(500);
 
-/// More is not read of an answer; above the second number it is not looked at until it ends.
+/// The client stops reading at this size. A response larger than `PARSE_BYTES_MAX` is parsed only when it ends.
 const ANSWER_BYTES_MAX: usize = 30_000_000;
 const PARSE_BYTES_MAX: usize = 8_000_000;
 
-/// One connection from its first byte to its last.
+/// The record of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    /// Of the request line.
+    /// The target in the request line.
     pub(super) target: String,
     pub(super) answers: Vec<Answer>,
-    /// Bytes that are no answer.
+    /// Received bytes that are not part of an HTTP response.
     pub(super) garbage: Vec<u8>,
     pub(super) data: Vec<u8>,
-    /// By the node.
+    /// Whether the node closed the connection.
     pub(super) closed: bool,
     pub(super) took: Duration,
 }
 
-/// An answer, interim ones too.
+/// A final or interim response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Answer {
     pub(super) status: u16,
     pub(super) head: Vec<u8>,
-    /// Names in lower case.
+    /// The headers, with lowercase names.
     pub(super) fields: Vec<(String, String)>,
     pub(super) body: Vec<u8>,
     pub(super) end: End,
 }
 
-/// Whether the message is whole.
+/// Whether a response is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     Whole,
     Cut,
-    /// Nobody can tell: only the end of the connection ends it.
+    /// Completeness is unknown, because the body is delimited only by the end of the connection.
     Unknown,
 }
 
@@ -86,18 +86,18 @@ impl Answer {
 }
 
 impl Exchange {
-    /// The first answer that is not interim.
+    /// Returns the first response that is not an interim one.
     pub(super) fn answer(&self) -> Option<&Answer> {
         self.answers.iter().find(|answer| answer.status >= 200)
     }
 }
 
-/// Opens a connection, plays the script and reads until nothing more is to be expected.
+/// Opens a connection, runs the script and reads until no more data is expected.
 pub(super) fn talk(node: &str, text: &str, patience: Patience) -> Exchange {
     exchange(node, &script::parse(text), patience)
 }
 
-/// As `talk`, for steps that no text has.
+/// Like `talk`, but takes parsed steps.
 pub(super) fn exchange(node: &str, steps: &[Step], patience: Patience) -> Exchange {
     let start = Instant::now();
     let sent: String = steps.iter().flat_map(Step::bytes).map(|b| char::from(*b)).collect();
@@ -112,7 +112,7 @@ pub(super) fn exchange(node: &str, steps: &[Step], patience: Patience) -> Exchan
     let mut writing = stream.try_clone().expect("a descriptor");
     let (going, over) = mpsc::channel();
     let deaf = steps.iter().any(|step| matches!(step, Step::NoRead(_)));
-    // A client that has said that this is its last request waits for the end.
+    // A client that has announced its last request waits for the node to close the connection.
     let waits_for_close = sent.contains("Connection: close") || steps.contains(&Step::Finish);
     let steps = steps.to_vec();
     let writer = std::thread::spawn(move || drop(script::play(&steps, &mut writing, &over)));
@@ -159,7 +159,7 @@ impl Exchange {
     }
 }
 
-/// Cuts a stream into answers; what follows the last of them and is none comes second.
+/// Splits a byte stream into responses. Also returns any trailing bytes that are not a response.
 fn answers(mut data: &[u8], head_only: bool) -> (Vec<Answer>, Vec<u8>) {
     let mut found = Vec::new();
     while !data.is_empty() {
@@ -199,7 +199,8 @@ fn answers(mut data: &[u8], head_only: bool) -> (Vec<Answer>, Vec<u8>) {
     (found, Vec::new())
 }
 
-/// A head, cut when its empty line has not come; `None` when it is none.
+/// Parses a status line and headers, which count as truncated without the empty line. Returns `None` if `data` is not a
+/// response.
 fn head(data: &[u8]) -> Option<Answer> {
     let end = data.windows(4).position(|w| w == b"\r\n\r\n").map_or(data.len(), |at| at + 4);
     let head = &data[..end];
@@ -215,7 +216,7 @@ fn head(data: &[u8]) -> Option<Answer> {
     Some(Answer { status, head: head.to_vec(), fields, body: Vec::new(), end: End::Cut })
 }
 
-/// The content of a chunked body, how many bytes it took, and whether its last chunk has come.
+/// Decodes a chunked body. Returns the content, the number of bytes consumed and whether the last chunk has arrived.
 fn chunks(data: &[u8]) -> (Vec<u8>, usize, bool) {
     let (mut body, mut at) = (Vec::new(), 0);
     let line_end = |at: usize| data.get(at..)?.windows(2).position(|w| w == b"\r\n").map(|len| at + len);
@@ -224,7 +225,7 @@ fn chunks(data: &[u8]) -> (Vec<u8>, usize, bool) {
         let Ok(size) = usize::from_str_radix(line.split(';').next().unwrap_or_default(), 16) else { break };
         at = end + 2;
         if size == 0 {
-            // Trailer lines up to an empty one.
+            // Skip the trailer lines up to the empty line.
             while let Some(end) = line_end(at) {
                 let empty = end == at;
                 at = end + 2;

@@ -1,36 +1,36 @@
-//! The small language of the cases: what one side of a connection does. Knows nothing of HTTP.
+//! The scripting language that describes one side of a connection in a test case. It is independent of HTTP.
 
 use std::io::{self, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// An endless body ends for this test after so long or so many bytes.
+/// An endless body stops after this time or after `ENDLESS_BYTES`.
 const ENDLESS_TIME: Duration = Duration::from_secs(6);
 const ENDLESS_BYTES: usize = 200_000_000;
 
-/// One thing to do.
+/// One action in a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
     Send(Vec<u8>),
-    /// `<<FIN>>`: no more will be sent.
+    /// `<<FIN>>` shuts down the sending side of the connection.
     Finish,
-    /// `<<CLOSE>>`
+    /// `<<CLOSE>>` closes the connection.
     Close,
-    /// `<<RST>>`
+    /// `<<RST>>` resets the connection.
     Reset,
-    /// `<<SLEEP S>>`
+    /// `<<SLEEP S>>` pauses for S seconds.
     Sleep(Duration),
-    /// `<<NOREAD S>>`: nothing is read for so long.
+    /// `<<NOREAD S>>` stops reading for S seconds.
     NoRead(Duration),
-    /// `<<DRIP N S>>`: so many bytes, so far apart.
+    /// `<<DRIP N S>>` sends N bytes, S seconds apart.
     Drip(u32, Duration),
-    /// `<<INF block>>`: the block for ever.
+    /// `<<INF block>>` sends the block repeatedly.
     Endless(Vec<u8>),
 }
 
 impl Step {
-    /// Returns the bytes that are sent on purpose, not to pass the time.
+    /// Returns the payload of this step, excluding filler bytes.
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
             Self::Send(bytes) => bytes,
@@ -39,16 +39,16 @@ impl Step {
     }
 }
 
-/// The end of the connection.
+/// The state of the connection after a script has run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Played {
-    /// It can be used further.
+    /// The connection can still be used.
     Open,
-    /// Drop it.
+    /// The caller must drop the connection.
     Ended,
 }
 
-/// Reads a script in which one character is one byte and `<<N*text>>` repeats.
+/// Parses a script. Each character is one byte, and `<<N*text>>` repeats the text N times.
 pub(super) fn parse(script: &str) -> Vec<Step> {
     let mut steps = Vec::new();
     let mut text = Vec::new();
@@ -103,7 +103,7 @@ pub(super) fn latin1(text: &str) -> Vec<u8> {
     text.chars().map(|c| u8::try_from(u32::from(c)).expect("one character is one byte")).collect()
 }
 
-/// Plays the steps until they end, the connection does, or `over` is hung up.
+/// Runs the steps until they are finished, the connection ends or the sender of `over` is dropped.
 pub(super) fn play(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) -> io::Result<Played> {
     for step in steps {
         match step {
@@ -111,7 +111,7 @@ pub(super) fn play(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) 
             Step::Finish => stream.shutdown(Shutdown::Write)?,
             Step::Close => return Ok(Played::Ended),
             Step::Reset => {
-                // Sent bytes have to be read first, or the reset would overtake them.
+                // Give the peer time to read, because a reset discards unread data.
                 pause(over, Duration::from_millis(200))?;
                 reset_on_close(stream)?;
                 return Ok(Played::Ended);
@@ -135,7 +135,7 @@ pub(super) fn play(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) 
     Ok(Played::Open)
 }
 
-/// Closing the connection is a TCP reset from now on.
+/// Makes closing `stream` send a TCP reset.
 pub(super) fn reset_on_close(stream: &TcpStream) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO))?)
 }

@@ -1,5 +1,6 @@
-//! The same requests directly and through a node, to an origin with random properties: what a client ends up with is the same.
-//! Differences are printed with their seed; `IMIRROR_SEEDS=17..18` tries one again, `IMIRROR_SEEDS=0..20000` many.
+//! Sends the same requests directly and through a node to an origin with random properties, and checks that the results
+//! are equivalent. Differences are printed with their seed. Set `IMIRROR_SEEDS=17..18` to repeat one scenario, or
+//! `IMIRROR_SEEDS=0..20000` to run many.
 
 mod origin;
 mod scenario;
@@ -15,28 +16,28 @@ use scenario::{Ask, Scenario, Step};
 
 const SEEDS: Range<u64> = 0..240;
 
-/// For so long at most one answer is shared, however slowly it comes.
+/// The longest time for which one response can be shared between clients, however slowly it arrives.
 const SHARED_MAX: Duration = Duration::from_secs(30);
 
 const REDIRECTS_MAX: usize = 3;
 
-/// Scenarios that are printed whole.
+/// The maximum number of failed scenarios that are printed in full.
 const SHOWN_MAX: usize = 10;
 
-/// The client's content after a request.
+/// The outcome of a request from the client's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
-    /// A whole file, with what it had of it before.
+    /// The client has a complete file, including any part that it had before.
     File(Vec<u8>),
-    /// It is told to use what it has.
+    /// The response tells the client to use its own copy.
     Kept,
-    /// It knows that a file is there, or is sent on to another place.
+    /// The response confirms that the file exists, or redirects the client.
     NoBody(u16, Option<String>),
-    /// An error, which it shows.
+    /// The client received this error status.
     Refused(u16),
     /// The connection ended too early.
     Broken,
-    /// Nothing came for a minute.
+    /// No data arrived for a minute.
     Silence,
 }
 
@@ -58,26 +59,29 @@ impl End {
         }
     }
 
-    /// May a client get `self` through a node that gets `direct` without it? `known` is what upstream has ever had there, `now` what it has
-    /// now; with `is_cut` it sends half of it.
+    /// Returns whether `self` is an acceptable outcome through a node when `direct` is the outcome without one. `known`
+    /// holds every version that upstream has served, `now` is the current version, and `is_cut` means that upstream
+    /// truncates it.
     fn is_as_good_as(&self, direct: &Self, now: &[u8], known: &[Vec<u8>], is_cut: bool) -> bool {
         let has_been = |file: &Vec<u8>| known.contains(file);
         match (direct, self) {
             (direct, through) if direct == through => true,
-            // The node may answer the whole file where upstream compares dates another way, and the other way round not.
+            // The node can send the whole file where upstream sends a 304, because they compare dates differently. The
+            // reverse is not allowed.
             (Self::Kept, Self::File(file)) if file == now => true,
-            // Half a file without a length looks whole to a client; the node may know better, or have the rest.
+            // A truncated file without a length looks complete to a client. The node can detect the truncation or have
+            // the whole file.
             (Self::File(half), through) if half != now => match through {
                 Self::File(file) => has_been(file),
                 other => matches!(other, Self::Broken | Self::Refused(500..=599)),
             },
-            // A request that fails directly may succeed here, with an earlier version of upstream's, and fail in another way.
+            // A request that fails directly can succeed with an earlier version, or fail in a different way.
             (Self::Broken | Self::Refused(429 | 500..=599), Self::File(file)) => has_been(file),
             (Self::Broken | Self::Refused(429 | 500..=599), Self::Kept | Self::NoBody(200, _)) => true,
             (Self::Broken | Self::Refused(500..=599), Self::Broken | Self::Refused(500..=599)) => true,
-            // An error whose text breaks off is one in either way.
+            // An error response with a truncated body is a failure in both cases.
             (Self::Refused(_), Self::Broken) => is_cut,
-            // It is not told that it has the file already, where the node cannot get that file.
+            // If the node cannot download the file, it cannot confirm that the client's copy is current.
             (Self::Kept, Self::Broken | Self::Refused(500..=599)) => is_cut,
             (Self::Kept, Self::File(half)) => is_cut && now.starts_with(half),
             _ => false,
@@ -85,12 +89,12 @@ impl End {
     }
 }
 
-/// The client's content, and the node's word on its origin.
+/// The outcome of a request and the cache status that the node reported.
 struct Got {
     end: End,
-    /// An answer that the node was just reading for somebody else, and that upstream began a moment before.
+    /// Whether the client joined a download that the node had just started for another request.
     is_shared: bool,
-    /// Upstream said that it would be good for longer than it has been stored (RFC 9111 4.2).
+    /// Whether the cached response was within its freshness lifetime (RFC 9111, section 4.2).
     is_fresh: bool,
 }
 
@@ -110,7 +114,7 @@ impl Got {
     }
 }
 
-/// Returns the result of a request for a path of the host, directly or by a proxy. It is followed where it leads.
+/// Requests `path` from `host`, directly or through a proxy, and follows redirects.
 fn get(proxy: Option<&str>, ask: &Ask, host: &str, path: &str) -> Got {
     let asked = Instant::now();
     let fields: String = ask.fields().iter().map(|line| format!("{line}\r\n")).collect();
@@ -136,7 +140,7 @@ fn seeds() -> Range<u64> {
     first.parse().unwrap()..end.parse().unwrap()
 }
 
-/// Returns the differences, a line for each step.
+/// Runs a scenario and returns one line for each step whose outcomes differ.
 fn differences(scenario: &Scenario, origin: &Odd, node: &Node) -> Vec<String> {
     let mut wrong = Vec::new();
     for (number, step) in scenario.steps.iter().enumerate() {
@@ -151,7 +155,7 @@ fn differences(scenario: &Scenario, origin: &Odd, node: &Node) -> Vec<String> {
         let direct = get(None, ask, host, path).end;
         let (now, known, is_cut) = origin.contents(&scenario.path);
         let is_right = |Got { end, is_fresh, .. }: &Got| {
-            // A package may be as old as upstream has permitted, metadata may not.
+            // A package can be served for its freshness lifetime, but metadata must be current.
             let is_permitted =
                 *is_fresh && scenario.is_package() && matches!(end, End::File(file) if known.contains(file));
             is_permitted || end.is_as_good_as(&direct, &now, &known, is_cut)
@@ -159,7 +163,7 @@ fn differences(scenario: &Scenario, origin: &Odd, node: &Node) -> Vec<String> {
         let shared_until = Instant::now() + SHARED_MAX;
         let through = loop {
             let got = get(Some(&node.address()), ask, host, path);
-            // One that is shared may be of the moment before a change. Whoever asks after it gets what there is now.
+            // A shared response can predate a change. A request made after it has ended must get the current version.
             if is_right(&got) || !got.is_shared || Instant::now() > shared_until {
                 break got;
             }
@@ -178,7 +182,8 @@ fn differences(scenario: &Scenario, origin: &Odd, node: &Node) -> Vec<String> {
     wrong
 }
 
-/// A node waits before it tries a troubled upstream again: so many scenarios at a time, each group with an origin of its own.
+/// The number of scenario groups that run concurrently. Each has its own origin, because a node backs off from a
+/// failing upstream.
 const GROUPS: u64 = 16;
 
 #[test]

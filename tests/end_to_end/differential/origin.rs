@@ -1,4 +1,4 @@
-//! An origin that answers as odd servers do.
+//! An origin that imitates the behaviour of unusual servers.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
@@ -13,21 +13,21 @@ pub(super) struct Server {
     pub(super) status: u16,
     pub(super) etag: Option<String>,
     pub(super) modified: Option<&'static str>,
-    /// Whole lines of the head.
+    /// Additional header lines.
     pub(super) fields: Vec<&'static str>,
     pub(super) end: End,
     pub(super) has_ranges: bool,
-    /// It is to be had below [`MOVED`], and here they say so by this status.
+    /// If set, the path redirects with this status to a location under [`MOVED`].
     pub(super) moved: Option<u16>,
-    /// In the middle of the body.
+    /// The length of a pause in the middle of the body.
     pub(super) pause: Duration,
-    /// It speaks HTTP/1.0, as far as that has what it says.
+    /// Whether the server uses HTTP/1.0 where the other properties allow it.
     pub(super) is_old: bool,
 }
 
 const MOVED: &str = "/moved";
 
-/// Shown by its size only.
+/// File content whose `Debug` output shows only its size.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Content(pub(super) Vec<u8>);
 
@@ -37,13 +37,13 @@ impl std::fmt::Debug for Content {
     }
 }
 
-/// By what a client knows that the body has ended.
+/// How the end of the body is signalled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     Length,
     Chunks,
     Connection,
-    /// As by `Length`, `Chunks` and `Connection`, but the connection ends half-way.
+    /// The `Cut` variants are like `Length`, `Chunks` and `Connection`, but the connection closes halfway.
     CutLength,
     CutChunks,
     CutConnection,
@@ -55,7 +55,7 @@ struct Shared {
     known: HashMap<String, Vec<Vec<u8>>>,
 }
 
-/// It ends with the process.
+/// The test origin. It runs until the process exits.
 #[derive(Clone)]
 pub(super) struct Odd {
     address: String,
@@ -70,7 +70,7 @@ impl Odd {
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let odd = served.clone();
-                // A client that hangs up early is no fault of the origin's.
+                // Ignore I/O errors, because clients are allowed to disconnect early.
                 std::thread::spawn(move || odd.serve(stream).unwrap_or_default());
             }
         });
@@ -87,7 +87,7 @@ impl Odd {
         shared.served.insert(path.into(), server);
     }
 
-    /// Returns the present content of a path, all earlier ones, and whether only half of it comes.
+    /// Returns the current content of a path, all versions served so far, and whether the response is truncated.
     pub(super) fn contents(&self, path: &str) -> (Vec<u8>, Vec<Vec<u8>>, bool) {
         let shared = self.shared.lock().unwrap();
         let server = &shared.served[path];
@@ -137,7 +137,7 @@ impl Server {
         matches!(self.end, End::CutLength | End::CutChunks | End::CutConnection)
     }
 
-    /// Says whether the connection can be used again.
+    /// Sends a response and returns whether the connection can be reused.
     fn answer(&self, out: &mut TcpStream, method: &str, asked: &HashMap<String, String>) -> std::io::Result<bool> {
         let mut head = String::new();
         self.etag.iter().for_each(|tag| head += &format!("ETag: {tag}\r\n"));

@@ -1,4 +1,5 @@
-//! A random scenario, made of a seed: the properties of an origin, and the requests of a client.
+//! Generates a random scenario from a seed. A scenario consists of the properties of an origin and the requests of a
+//! client.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use imirror_tests::content;
 
 use super::origin::{Content, End, Server};
 
-/// One file of an origin, and what happens to it in turn.
+/// One file on an origin and a sequence of changes and requests.
 #[derive(Debug)]
 pub(super) struct Scenario {
     pub(super) path: String,
@@ -15,22 +16,22 @@ pub(super) struct Scenario {
 
 #[derive(Debug)]
 pub(super) enum Step {
-    /// The origin serves the path so from now on.
+    /// Changes how the origin serves the path.
     Change(Server),
     Ask(Ask),
 }
 
-/// As package managers ask.
+/// The kinds of request that package managers send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Ask {
     Plain,
-    /// `no-cache`, as librepo does for `repomd.xml`, or `max-age=0`, as apt for indexes.
+    /// A request with `no-cache`, as librepo sends for `repomd.xml`, or with `max-age=0`, as apt sends for indexes.
     Again(&'static str),
-    /// Only if it has changed since that date.
+    /// A request with `If-Modified-Since`.
     Since(&'static str),
-    /// Only if it is another version than the one with this tag.
+    /// A request with `If-None-Match`.
     Unless(String),
-    /// The rest of a file, as apt (with the date that it was told) and pacman and dnf (without).
+    /// A request for the rest of a file. apt sends the file's date with it, whereas pacman and dnf do not.
     Resume {
         have: Content,
         date: Option<&'static str>,
@@ -57,12 +58,12 @@ impl Ask {
     }
 }
 
-/// A small generator: the same seed gives the same scenario on every machine.
+/// A small random number generator. The same seed produces the same scenario on every machine.
 struct Dice(u64);
 
 impl Dice {
     fn below(&mut self, end: usize) -> usize {
-        // SplitMix64.
+        // This is the SplitMix64 algorithm.
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -79,7 +80,7 @@ impl Dice {
     }
 }
 
-/// With the bytes by which each kind of file begins.
+/// Sample paths, each with the magic bytes of its file type.
 const PATHS: [(&str, &[u8]); 10] = [
     ("pool/main/a/a_1.0_amd64.deb", b"!<arch>\n"),
     ("Packages/a-1.0-1.x86_64.rpm", b"\xed\xab\xee\xdb"),
@@ -93,7 +94,7 @@ const PATHS: [(&str, &[u8]); 10] = [
     ("download/notes.txt", b"notes"),
 ];
 
-/// Each a day after the one before.
+/// Modification dates on consecutive days.
 const DATES: [&str; 5] = [
     "Mon, 02 Jan 2023 03:04:05 GMT",
     "Tue, 03 Jan 2023 03:04:05 GMT",
@@ -135,7 +136,7 @@ impl Scenario {
         let mut steps = vec![Step::Change(server.clone())];
         for _ in 0..3 + dice.below(6) {
             match dice.below(6) {
-                // A new version, which is of a later date where it has one.
+                // Publish a new version, with a later date if the server sends dates.
                 0 if version + 1 < DATES.len() => {
                     version += 1;
                     let fresh = served(&mut dice, magic, seed, version);
@@ -144,7 +145,7 @@ impl Scenario {
                     server = Server { modified, etag, ..fresh };
                     steps.push(Step::Change(server.clone()));
                 }
-                // The same file, and trouble, or no more trouble.
+                // Keep the file, but start or stop a server fault.
                 1 => {
                     let (status, end) = trouble(&mut dice);
                     server = Server { status, end, moved: moved(&mut dice), ..server };
@@ -169,7 +170,7 @@ fn served(dice: &mut Dice, magic: &[u8], seed: u64, version: usize) -> Server {
         }
     }
     let (status, end) = trouble(dice);
-    // Of another length each time, since some have no validators.
+    // Each version has a different length, because some servers send no validators.
     let mut bytes = content(seed * 8 + version as u64 + 1, len + version);
     bytes.iter_mut().zip(magic).for_each(|(byte, magic)| *byte = *magic);
     Server {
@@ -195,7 +196,7 @@ fn tag(dice: &mut Dice, seed: u64, version: usize) -> String {
     format!("{weak}\"{seed}-{version}\"")
 }
 
-/// Mostly none.
+/// Picks a status and a body ending. Most picks have no fault.
 fn trouble(dice: &mut Dice) -> (u16, End) {
     let status = if dice.one_in(8) { dice.pick(&[403, 404, 410, 429, 500, 503]) } else { 200 };
     let end = match dice.one_in(6) {

@@ -1,9 +1,9 @@
-//! The container as `deploy/README.md` says: built, run, made a second node, replaced and forgotten, by a podman on a machine of its own,
-//! whose storage goes with that.
+//! Tests the container instructions in `deploy/README.md`: build, run, join a site, replace and remove. Podman runs on
+//! a temporary machine, and its storage is deleted with that machine.
 //!
-//! Nothing is fetched. The images that the container file starts from are made of packages of this machine, and what stands in for the
-//! compiler hands out the program that is tested once it has seen that all is there of which that was made: to compile a release takes
-//! ten minutes and the network.
+//! Nothing is downloaded. The base images are built from this machine's packages. A release build would need ten
+//! minutes and network access, so a stub compiler checks that all source files are present and then supplies the binary
+//! under test.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,9 @@ use imirror_tests::origin::{Page, Trouble};
 
 use super::{SYSTEM, Trial, debian, recipe, run, source};
 
-/// Makes the images `$DEBIAN` and `$RUST`, after [`SYSTEM`]. The first has apt, and a repository with what else certificates need; the
-/// second the tools of `/mnt/rust`, too. That a container gets groups of its own and its build a network is not what is tested, and
-/// not permitted everywhere.
+/// Builds the images `$DEBIAN` and `$RUST`, using [`SYSTEM`]. The first has apt and a repository with the packages that
+/// certificates need. The second also has the tools in `/mnt/rust`. Separate cgroups and a build network are not under
+/// test, and are not permitted everywhere.
 const BASES: &str = r#"
 mkdir -p /var/lib/containers /etc/containers /tmp/bases
 mount -t tmpfs -o mode=755 tmpfs /var/lib/containers
@@ -55,7 +55,7 @@ printf 'FROM %s\nCOPY rust /\n' "$DEBIAN" | podman build --quiet --tag "$RUST" -
 rm -r /tmp/bases
 "#;
 
-/// Stands in for the compiler.
+/// A stub that replaces `cargo` in the container build.
 const CARGO: &str = r#"#!/bin/sh -e
 [ "$PWD: cargo $*" = "/source: cargo build --profile dist --locked -p imirror" ]
 cargo-itself metadata --locked --offline --no-deps > /dev/null
@@ -64,7 +64,7 @@ mkdir -p target/dist
 cp /usr/local/bin/program target/dist/imirror
 "#;
 
-/// The images that the container file starts from.
+/// Returns the base images that the Containerfile names.
 fn bases() -> [String; 2] {
     let text = std::fs::read_to_string(source("deploy/container/Containerfile")).unwrap();
     let found: Vec<String> = text.lines().filter_map(|line| line.strip_prefix("FROM ")).map(str::to_owned).collect();
@@ -72,7 +72,7 @@ fn bases() -> [String; 2] {
     [rust.strip_suffix(" AS build").expect("the first one builds").to_owned(), debian]
 }
 
-/// The files of the source that the compiler has read to make the program, as it notes them beside its parts.
+/// Returns the source files of the binary, according to the compiler's dependency files.
 fn made_of() -> Vec<PathBuf> {
     let parts = std::fs::read_dir(program().with_file_name("deps")).expect("it was made by cargo");
     let is_of_the_program = |name: &str| ["imirror-", "imirror_protocol-"].iter().any(|part| name.starts_with(part));
@@ -81,14 +81,14 @@ fn made_of() -> Vec<PathBuf> {
             && is_of_the_program(path.file_name().unwrap().to_str().unwrap())
     });
     let noted: String = notes.map(|path| std::fs::read_to_string(path).unwrap()).collect();
-    // Notes of earlier builds may name what is gone since.
+    // Dependency files from earlier builds can list files that no longer exist.
     let is_source = |file: &&str| !file.ends_with(':') && Path::new(file).is_relative() && source(file).is_file();
     let files: BTreeSet<PathBuf> = noted.split_whitespace().filter(is_source).map(PathBuf::from).collect();
     assert!(files.iter().any(|file| file.ends_with("node/src/main.rs")), "{files:?}");
     files.into_iter().collect()
 }
 
-/// The source, and what images are made of.
+/// Copies the source tree and the inputs for the base images to the machine.
 fn prepare(machine: &Machine) {
     let rust = machine.shared().join("rust");
     std::fs::create_dir(&rust).unwrap();
@@ -109,7 +109,7 @@ fn inspect(machine: &Machine, kind: &str) -> serde_json::Value {
     serde_json::from_str::<serde_json::Value>(&said).unwrap()[0].take()
 }
 
-/// A client begins a download, of which it has read a part.
+/// Starts a download and reads its first `part` bytes.
 fn begin(trial: &Trial, path: &str, part: usize) -> Connection {
     let stream = trial.machine.host().connect(trial.node_address().parse().unwrap()).unwrap();
     let mut connection = Connection::over(stream);
@@ -120,7 +120,7 @@ fn begin(trial: &Trial, path: &str, part: usize) -> Connection {
     connection
 }
 
-/// It is stopped while one client waits for upstream and another one takes nothing any more.
+/// Stops the container while one client waits for upstream and another has stopped reading.
 fn a_stop_lets_clients_finish(trial: &Trial, stop: &str) {
     let (machine, origin) = (&trial.machine, &trial.origin);
     let waits = content(3, 3_000_000);
@@ -175,7 +175,7 @@ fn container_image_builds_and_runs() {
     trial.is_member();
     let got = trial.first.get(&trial.origin.url("/pool/imirror-hello_1.0_all.deb"));
     assert_eq!((got.status, got.body.len()), (200, trial.package));
-    // Podman asks for it by a timer.
+    // Podman runs the health check on a timer.
     machine.wait_for("it is healthy", || inspect(machine, "container")["State"]["Health"]["Status"] == "healthy");
 
     a_stop_lets_clients_finish(&trial, &stop);
@@ -193,6 +193,6 @@ fn container_image_builds_and_runs() {
 fn container_is_built_with_the_required_rust_version() {
     let manifest = std::fs::read_to_string(source("Cargo.toml")).unwrap();
     let rust = manifest.lines().find_map(|line| line.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
-    // And runs on the release that it was linked on.
+    // The binary must run on the same Debian release on which it was linked.
     assert_eq!(bases(), [format!("rust:{rust}-slim-bookworm"), "debian:bookworm-slim".to_owned()]);
 }

@@ -1,4 +1,5 @@
-//! Checks each file of the packages by the program that reads it, or by its own rules where that cannot be had everywhere.
+//! Checks each packaged file with the program that reads it, or against the format's rules if that program is not
+//! widely available.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +12,7 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(source(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
 }
 
-/// The unit among its kin in a folder of its own, which is the root of a file system for the tool.
+/// Creates a temporary root directory for `systemd-analyze` that contains the unit and related units.
 fn unit_root() -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     let units = root.path().join("usr/lib/systemd/system");
@@ -27,7 +28,7 @@ fn systemd_units_are_valid() {
     let folder = tempfile::tempdir().unwrap();
     let bin = program();
     for unit in ["imirror.service", "imirror.socket"] {
-        // The program need not be installed here.
+        // Point the unit at the test binary, because imirror may not be installed on this machine.
         let text = read(&format!("deploy/systemd/{unit}")).replace("/usr/bin/imirror", bin.to_str().unwrap());
         std::fs::write(folder.path().join(unit), text).unwrap();
     }
@@ -74,7 +75,8 @@ fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
     let text = read("deploy/etc/imirror.toml");
     let is_unused = |line: &str| line.is_empty() || line.starts_with('#') || line.starts_with('[');
     assert!(text.lines().all(is_unused));
-    // A line without a space after its `#` can be taken into use. Some exclude each other, or name files that are not there.
+    // A line with no space after `#` is an example that can be uncommented. Skip examples that conflict or name missing
+    // files.
     let excluded = ["#token", "#metalink", "#keyring"];
     let used = text.lines().map(|line| match line.strip_prefix('#') {
         Some(rest) if !rest.starts_with(' ') && !excluded.iter().any(|key| line.starts_with(key)) => rest,
@@ -91,7 +93,7 @@ fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
 
 #[test]
 fn recipes_contain_only_tested_commands() {
-    // Those of each heading are counted where they are run.
+    // Only the headings are checked here. The test that runs a section checks its number of commands.
     let headings: Vec<String> =
         recipes().into_iter().filter(|(_, commands)| !commands.is_empty()).map(|(heading, _)| heading).collect();
     let run_on_machines = [

@@ -1,5 +1,5 @@
-//! The packages on machines of their own, with the distributions' tools and a systemd: installed, started, used, upgraded, made a second
-//! node, removed and purged by the lines that `deploy/README.md` tells people to type.
+//! Tests the deb and rpm packages on temporary machines with systemd and the distribution's tools. The commands in
+//! `deploy/README.md` are used to install, start, upgrade, join, remove and purge.
 
 mod container;
 mod files;
@@ -19,8 +19,8 @@ use imirror_tests::origin::{Origin, Page};
 use super::clients::{deb_repository, rpm_repository, run};
 use super::republished::Key;
 
-/// The function `system FOLDER PACKAGE…` makes a system of packages of this machine: of what is essential, and of these with what they
-/// depend on. `base` then lists them.
+/// Defines the shell function `system FOLDER PACKAGE…`, which builds a root file system from this machine's essential
+/// packages, the named packages and their dependencies. Afterwards, `base` lists those packages.
 pub(super) const SYSTEM: &str = r#"
 # Packages of this machine with all that they depend on.
 closure() {
@@ -66,7 +66,7 @@ pub(super) fn source(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(name)
 }
 
-/// The commands of `deploy/README.md`, under the headings where they stand.
+/// Returns the commands in `deploy/README.md`, grouped by heading.
 fn recipes() -> Vec<(String, Vec<String>)> {
     let text = std::fs::read_to_string(source("deploy/README.md")).unwrap();
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
@@ -80,19 +80,19 @@ fn recipes() -> Vec<(String, Vec<String>)> {
     found
 }
 
-/// Those of one heading, so many as the test knows of.
+/// Returns the commands under `heading`. Panics unless there are exactly `N`.
 pub(super) fn recipe<const N: usize>(heading: &str) -> [String; N] {
     let found = recipes().into_iter().find(|(name, _)| name == heading).expect(heading).1;
     found.try_into().unwrap_or_else(|found| panic!("{heading}: {N} commands are run, there are {found:?}"))
 }
 
-/// Builds one package of the program that is tested, as another version and with a new line in its configuration if that is not empty.
+/// Packages the binary under test as `version`. If `new_line` is not empty, it is added to the shipped configuration.
 fn build(kind: &str, version: &str, new_line: &str, out: &Path) {
     let [command] = recipe::<1>("Build the packages");
     let tree = tempfile::tempdir().unwrap();
     run(Command::new("cp").arg("-r").args([source("deploy"), source("README.md")]).arg(tree.path()));
     run(Command::new("cp").args([source("LICENSE-MIT"), source("LICENSE-APACHE")]).arg(tree.path()));
-    // As a later version of the program would, it has another configuration to install.
+    // Simulate a later release that ships a different configuration file.
     let later = tree.path().join("later");
     let script = format!(
         "#!/bin/sh -e\n'{}' \"$@\"\nif [ \"$1\" = install ]; then printf '{new_line}' >>\"$3/etc/imirror/imirror.toml\"; fi\n",
@@ -105,23 +105,23 @@ fn build(kind: &str, version: &str, new_line: &str, out: &Path) {
     run(build.arg("--binary").arg(later).arg("--out").arg(out).current_dir(tree.path()));
 }
 
-/// The ways of the two families of distributions.
+/// The commands and paths that differ between the Debian and Fedora families.
 pub(super) struct Family {
     kind: &'static str,
-    /// Before anything is installed.
+    /// Prepares the machine before anything is installed.
     prepare: fn(&Machine),
     install: Vec<String>,
-    /// The question for the installed version.
+    /// The command that prints the installed version.
     version: &'static str,
     remove: String,
     purge: Vec<String>,
-    /// Makes a repository and says what its package ends with.
+    /// Creates a repository and returns the path of its package.
     repository: fn(&Path) -> PathBuf,
     /// Sets the machine up as a client of the node at `$NODE` for the repository at `$ORIGIN`.
     client: &'static str,
-    /// Installs the package, again if it is there.
+    /// The command that installs or reinstalls the test package.
     fetch: &'static str,
-    /// The path of a configuration that the package manager did not replace, and of one that was left over.
+    /// The path at which the package manager saves a new configuration file instead of replacing the modified one.
     new_configuration: &'static str,
     left_configuration: &'static str,
 }
@@ -131,7 +131,7 @@ pub(super) fn debian() -> Family {
     Family {
         kind: "deb",
         prepare: |machine| {
-            // As where upgrades come unattended.
+            // Keep modified configuration files, as unattended upgrades do.
             machine.shell(
                 "echo 'DPkg::Options { \"--force-confold\"; };' > /etc/apt/apt.conf.d/50unattended
                  rm -f /etc/apt/sources.list.d/*",
@@ -154,7 +154,7 @@ fn fedora() -> Family {
     let [install, start, remove, folders, user] = recipe("Fedora, openSUSE and derivatives");
     Family {
         kind: "rpm",
-        // One package stands for all of this machine's, and provides the libraries that the program is linked with.
+        // One dummy package represents this machine's packages and provides the libraries that the binary needs.
         prepare: |machine| {
             let provided = "for library in $(ldd /bin/sh \"$0\" | grep -o '/[^ ]*\\.so[^ ]*' | sort -u); do
                   realpath \"$library\"; done | /usr/lib/rpm/elfdeps --provides | sort -u";
@@ -183,17 +183,17 @@ fn fedora() -> Family {
     }
 }
 
-/// A machine with a package, on a LAN with a node that was there before and an origin that counts.
+/// A machine on which to install a package, on a LAN with an existing node and an origin that counts bytes.
 pub(super) struct Trial {
     family: Family,
-    /// How the program is called on the machine.
+    /// The command that runs imirror on the machine.
     program: &'static str,
     pub(super) origin: Origin,
-    /// Bytes of the one package of the origin.
+    /// The size of the origin's only package, in bytes.
     package: usize,
     pub(super) machine: Machine,
     pub(super) first: Node,
-    /// Last: what is on it ends with it.
+    /// This field is dropped last, because dropping the LAN ends every process on it.
     lan: Lan,
 }
 
@@ -215,7 +215,7 @@ impl Trial {
         Self { family, program: "imirror", origin, package, machine, first, lan }
     }
 
-    /// Installs a package by the lines that people are told to type, in a folder that has just that.
+    /// Installs a package with the documented commands, from a directory that contains only that package.
     fn install(&self, version: &str, new_line: &str) {
         let machine = &self.machine;
         let built = machine.shared().join(version);
@@ -228,7 +228,7 @@ impl Trial {
         assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
     }
 
-    /// Returns the status of the node there.
+    /// Returns the status of the node on the machine.
     pub(super) fn status(&self) -> serde_json::Value {
         serde_json::from_str(&self.machine.shell(&format!("{} status --json", self.program))).unwrap()
     }
@@ -237,7 +237,7 @@ impl Trial {
         format!("{}:3142", self.machine.host().address())
     }
 
-    /// The package manager of the machine gets a package through the node.
+    /// Downloads a package through the node with the machine's package manager.
     pub(super) fn fetch(&self) {
         let (origin, node) = (self.origin.url(""), self.node_address());
         self.machine.shell(&format!("ORIGIN={origin} NODE={node}\n{}", self.family.client));
@@ -247,7 +247,8 @@ impl Trial {
         assert_eq!(self.origin.sent(&format!(".{}", self.family.kind)), self.package, "it crosses the uplink once");
     }
 
-    /// The process is what the unit wants it to be, its files are its user's, and what comes with the program is in place.
+    /// Asserts that the process matches the unit, that the service user owns its files, and that the supporting files
+    /// are installed.
     pub(super) fn is_as_it_should_be(&self) {
         let machine = &self.machine;
         let confined = "grep -E '^(CapBnd|NoNewPrivs|Seccomp):' /proc/$(systemctl show -P MainPID imirror)/status";
@@ -267,7 +268,7 @@ impl Trial {
              imirror config check; test -d /etc/imirror/conf.d; imirror status; imirror site show
              test -f /usr/share/doc/imirror/examples/prometheus/alerts.yml",
         );
-        // Not every system has the program.
+        // Reloading must work on systems that lack `/usr/bin/kill`.
         machine.shell("mount --bind /dev/null /usr/bin/kill; systemctl reload imirror; umount /usr/bin/kill");
         let listening =
             machine.shell("journalctl -u imirror -o json --output-fields MESSAGE,PRIORITY,SYSLOG_IDENTIFIER");
@@ -276,7 +277,7 @@ impl Trial {
         assert_eq!((entry["PRIORITY"].as_str(), entry["SYSLOG_IDENTIFIER"].as_str()), (Some("6"), Some("imirror")));
     }
 
-    /// A person without sudo changes nothing beside the service, and is told so.
+    /// Asserts that an unprivileged user gets an explanation and changes nothing while the service is installed.
     pub(super) fn is_for_root(&self) {
         let token = self.site()["token"].as_str().unwrap().to_owned();
         for verb in ["site show", "site new", &format!("join {token}")] {
@@ -289,7 +290,7 @@ impl Trial {
         assert!(!self.machine.path("/tmp/person").exists());
     }
 
-    /// The program leaves to the package manager what that has installed.
+    /// Asserts that `imirror install` and `imirror uninstall` refuse to change a packaged installation.
     fn is_for_its_package_manager(&self) {
         for line in ["imirror uninstall", "imirror install"] {
             let ran = self.machine.command(line).output().unwrap();
@@ -299,13 +300,13 @@ impl Trial {
         assert!(self.machine.succeeds("systemctl is-active imirror"));
     }
 
-    /// The first node's site and its token.
+    /// Returns the first node's site information, including the token.
     pub(super) fn site(&self) -> serde_json::Value {
         let shown = self.first.command(&["site", "show", "--json"]).output().unwrap();
         serde_json::from_slice(&shown.stdout).unwrap()
     }
 
-    /// Root makes the machine a node of the first one's site.
+    /// Joins the machine to the first node's site, as root.
     fn join(&self) {
         let shown = self.site();
         let [line] = recipe::<1>("A second node");
@@ -326,14 +327,14 @@ impl Trial {
         self.machine.wait_for("the nodes know each other", || both(self.status()) && both(self.first.status()));
     }
 
-    /// Firewalls that let nothing in let it in when they are told to: clients and the other node.
+    /// Asserts that clients and the peer get through default-deny firewalls after the documented rules are added.
     fn passes_firewalls(&self) {
         let (machine, node) = (&self.machine, self.node_address().parse().unwrap());
         let [permit, reload, ufw, ports, ufw_ports] = recipe("Firewall");
         let is_open = || self.first_host().connect(node).is_ok();
         let is_through = || {
             machine.wait_for("clients are let in", is_open);
-            // Everybody has to be found again.
+            // Restart the node so that it has to discover its peer through the firewall.
             machine.shell("systemctl restart imirror");
             self.is_member();
         };
@@ -355,7 +356,8 @@ impl Trial {
         self.lan.host(0)
     }
 
-    /// Configures what a package must not touch: a name, and a repository whose signatures are checked by another program.
+    /// Adds settings that an upgrade must preserve: a node name, and a repository whose signatures an external program
+    /// verifies.
     fn configure(&self, key: &Key) {
         std::fs::copy(key.public(), self.machine.shared().join("lab.gpg")).unwrap();
         let lab =
@@ -368,7 +370,8 @@ impl Trial {
         );
     }
 
-    /// Checks that signed roots are handed out and others refused: the other program runs as confined as the node is.
+    /// Asserts that only correctly signed metadata is served. The external verifier runs in the same sandbox as the
+    /// node.
     fn checks_signatures(&self, key: &Key, stranger: &Key) {
         let get = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
@@ -381,7 +384,7 @@ impl Trial {
         assert_eq!(get(), 200);
     }
 
-    /// Nobody is refused while the node is started again and systemd holds the socket.
+    /// Asserts that no connection is refused during a restart while systemd holds the socket.
     fn a_restart_refuses_nobody(&self) {
         recipe::<3>("A restart that refuses nobody").iter().for_each(|line| drop(self.machine.shell(line)));
         let (done, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
@@ -412,13 +415,13 @@ impl Trial {
             restarted.unwrap();
         });
         assert_ne!(self.machine.shell("systemctl show -P MainPID imirror"), before);
-        // Also one that comes while there is no node at all.
+        // A client that connects while the service is stopped is served too.
         self.machine.shell("systemctl stop imirror");
         ask();
         self.machine.wait_for("it is up again", || self.machine.succeeds("systemctl --quiet is-active imirror"));
     }
 
-    /// Everything that bears the name, but what the client has installed.
+    /// Lists the remaining files named after imirror, except those of the test package.
     fn left(&self) -> String {
         self.machine.shell(
             "find /etc /usr /var /run -xdev -name '*imirror*' ! -path '*imirror-hello*' ! -name 30imirror
@@ -427,7 +430,7 @@ impl Trial {
         )
     }
 
-    /// Root tries a node by hand before there is a user for it.
+    /// Runs a node manually as root before the service user exists.
     fn is_tried(&self) {
         std::fs::copy(program(), self.machine.shared().join("tried")).unwrap();
         self.machine.shell(
@@ -501,8 +504,8 @@ fn installed_node_is_reachable_through_firewalls() {
 fn rpm_package_works_from_installation_to_removal() {
     let trial = Trial::new(fedora());
     trial.life();
-    // The other package manager of the family, which sees none of what was installed before in Debian's database; and a store in
-    // another place.
+    // Repeat with the family's other package manager, which cannot see the packages in Debian's database, and with a
+    // different cache directory.
     let other = trial.family.install[0].split_once("# or: ").unwrap().1;
     trial.machine.shell(&format!(
         "rpm --erase this-machine
