@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_that_has_the_file_gets_nothing() {
+    fn matching_etag_returns_304() {
         let mut fields = HeaderMap::new();
         let first = answer("/-/assets/page.css", &fields).unwrap();
         assert!(first.status() == StatusCode::OK && first.body().len() > 1000);
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_loaded_from_elsewhere_and_nothing_runs_that_the_policy_forbids() {
+    fn assets_use_no_external_urls_or_dynamic_code() {
         for (name, _, content) in ASSETS.iter().filter(|(name, ..)| name.starts_with("page.")) {
             for word in ["http:", "https:", "@import", "eval(", "new Function", "document.write"] {
                 assert!(!content.contains(word), "{name} has {word}");

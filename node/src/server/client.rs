@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_in_the_url_is_one_in_the_fields() {
+    fn url_credentials_become_authorization_header() {
         let taken = |uri: &'static str| take_user(&Uri::from_static(uri));
         let (uri, field) = taken("http://lab:s3%40ret@example.org:81/a?b").unwrap();
         assert_eq!(

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_has_been_accepted_is_waited_for() {
+    async fn shutdown_waits_for_accepted_connections() {
         let crowd = Crowd::new(2);
         let in_line = crowd.line_up().await.unwrap();
         assert!(crowd.disperse().now_or_never().is_none(), "it has no place yet");

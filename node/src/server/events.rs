@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_listener_gets_the_state_then_the_latest_news_then_signs_of_life_and_the_end() {
+    async fn listener_receives_state_latest_event_heartbeat_and_end() {
         let events = Events::default();
         events.tell(|| unreachable!("nobody listens"));
         let mut listener = events.listen(|| "1".into()).unwrap();
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn listeners_are_bounded_and_a_seat_comes_free() {
+    async fn listener_limit_is_enforced_until_one_leaves() {
         let events = Events::default();
         let mut listeners: Vec<_> = (0..LISTENERS_MAX).map(|_| events.listen(|| "1".into()).unwrap()).collect();
         assert!(events.listen(|| "1".into()).is_none());

@@ -259,7 +259,7 @@ pub(super) mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     #[test]
-    fn a_query_comes_through_as_it_was() {
+    fn encoded_query_round_trips() {
         for text in ["http://example.org/a?b=c&d#e", "é %41", ""] {
             let there = encoded(text);
             assert!(there.is_ascii() && !there.contains(['?', '&', '#', ' ']), "{there}");
@@ -431,7 +431,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn the_control_socket_can_change() {
+    async fn control_socket_allows_changes() {
         let node = Fake::default();
         assert_eq!(asked(&node, "GET", "/-/api/verify", true).await.0, 404, "nobody has begun it");
         let purged = r#"{"forgotten":3,"here":1,"nodes":2,"unanswered":["lab3"]}"#;
@@ -453,7 +453,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn the_page_says_what_became_of_a_file_and_not_who_has_it() {
+    async fn why_page_explains_file_without_client_addresses() {
         let node = Fake::default();
         let (status, page) = asked(&node, "GET", "/-/why?name=+vlc", false).await;
         assert_eq!(status, 200);
@@ -473,7 +473,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_degraded_node_says_why() {
+    async fn degraded_node_returns_503_with_reason() {
         let node =
             Fake { health: Health { degraded: vec!["disk full".into()], ..Health::default() }, ..Fake::default() };
         assert_eq!(asked(&node, "GET", "/-/health", false).await, (503, "degraded\ndisk full\n".into()));

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wait_that_was_given_up_does_not_disturb_the_next() {
+    async fn cancelled_wait_does_not_affect_next_deadline() {
         let start = tokio::time::Instant::now();
         let timer = HeadTimer::new(Crowd::new(1));
         let first = timer.sleep(Duration::from_secs(60));

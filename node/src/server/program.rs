@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_program_is_the_one_that_runs() {
+    async fn served_binary_matches_running_executable() {
         let program = describe().await.unwrap();
         let handed = answer(&program.path, "").await.unwrap();
         assert_eq!(handed.status(), StatusCode::OK);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_script_names_the_program_and_where_it_is() {
+    async fn install_script_contains_url_and_checksum() {
         let script = answer("/-/program/install", "192.0.2.1:3142").await.unwrap();
         let text = String::from_utf8_lossy(script.body()).into_owned();
         let Program { machine, sha256, .. } = describe().await.unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_machine_is_told_what_there_is() {
+    async fn other_architecture_gets_404_naming_available_binary() {
         let other = answer("/-/program/imirror-vax", "").await.unwrap();
         assert_eq!(other.status(), StatusCode::NOT_FOUND);
         assert!(String::from_utf8_lossy(other.body()).contains(&machine()));

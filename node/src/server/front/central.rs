@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clients_address_is_told() {
+    fn client_address_is_sent_by_proxy_protocol_or_header() {
         let request = Bytes::from_static(b"GET http://a/ HTTP/1.1\r\nX-Forwarded-For: 192.0.2.9\r\n\r\n");
         let (client, here) = ("192.0.2.7:40000".parse().unwrap(), "192.0.2.1:3128".parse().unwrap());
         let by_protocol = central(ClientAddress::ProxyProtocol);

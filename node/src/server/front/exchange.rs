@@ -251,7 +251,7 @@ mod tests {
     const POST: &str = "POST http://a/ HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n";
 
     #[test]
-    fn an_exchange_is_over_when_both_have_ended() {
+    fn exchange_completes_when_request_and_response_end() {
         let upload = "POST http://a/ HTTP/1.1\r\nContent-Length: 4\r\n\r\n";
         let (head, connect) = ("HEAD http://a/ HTTP/1.1\r\n\r\n", "CONNECT a:443 HTTP/1.1\r\n\r\n");
         for (request, body, answer, expected) in [
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unclear_is_open() {
+    fn ambiguous_framing_opens_exchange() {
         assert!(of("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n").is_open());
         for body in ["x\r\n", "\r\n", "3\r\nabcd", "-1\r\n", "0\r\n\r\r\n", "fffffffffffffffff\r\n"] {
             assert_eq!(after(POST, body, "", 1), (body.len(), "open"), "{body:?}");
@@ -306,12 +306,12 @@ mod tests {
     proptest! {
         /// The end of a chunked body is found at the same byte regardless of how the input is split.
         #[test]
-        fn any_cut_gives_the_same(body in "[0-3ax;\r\n]{0,40}", cut in 1usize..9) {
+        fn chunk_parsing_is_independent_of_splits(body in "[0-3ax;\r\n]{0,40}", cut in 1usize..9) {
             prop_assert_eq!(after(POST, &body, "", cut), after(POST, &body, "", 1000));
         }
 
         #[test]
-        fn any_answer_is_handled(answer in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_response_does_not_panic(answer in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut exchange = of(GET);
             exchange.received(&answer);
         }

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_head_ends_with_an_empty_line() {
+    fn headers_end_at_first_empty_line() {
         for (bytes, len, target) in [
             ("GET /a HTTP/1.1\r\nHost: a\r\n\r\nrest", Some(28), "/a"),
             ("GET /a HTTP/1.0\n\nrest", Some(17), "/a"),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_found_by_name_and_word() {
+    fn header_lookup_ignores_case() {
         let text = b"GET / HTTP/1.1\r\nConnection: Keep-Alive,  Upgrade\r\nX:\r\nconnection: close\r\n\r\n";
         let (head, _) = Head::read(text).unwrap();
         assert!(head.lists("connection", "upgrade") && head.lists("Connection", "close"));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_two_ends_is_unclear() {
+    fn conflicting_framing_headers_are_unclear() {
         use Framing::*;
         for (fields, framing) in [
             ("", Unsaid),

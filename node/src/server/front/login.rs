@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_question_names_who_asks_and_fetches_nothing() {
+    fn probe_keeps_credentials_and_is_only_if_cached() {
         let request = head(
             "GET http://a/x.deb HTTP/1.1\r\nHost: a\r\nRange: bytes=9-\r\nProxy-Authorization: Basic eDp5\r\nAccept: *\r\n\r\n",
         );

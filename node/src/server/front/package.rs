@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packages_without_a_secret_are_the_sites() {
+    fn only_public_package_requests_are_served_by_site() {
         for (request, expected) in [
             (
                 "GET http://example.org/pool/a_1_amd64.deb HTTP/1.1\r\nProxy-Authorization: Basic eDp5\r\nRange: bytes=5-",

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_those_that_people_use() {
+    fn values_are_formatted_in_readable_units() {
         for (n, text) in [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (1 << 20, "1.0 MiB"), (150 << 20, "150 MiB")]
         {
             assert_eq!(bytes(n), text);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_no_markup_and_bounded() {
+    fn text_is_escaped_and_truncated() {
         assert_eq!(text("<a b='\"'>&"), "&lt;a b=&#39;&quot;&#39;&gt;&amp;");
         assert_eq!(text(&"é".repeat(5000)).chars().count(), TEXT_MAX + 1);
         assert_eq!(sentence("a <b>: type `c d` there"), "A &lt;b&gt;: type <code>c d</code> there.");
