@@ -1,4 +1,4 @@
-//! Clients that know neither a node nor a proxy: a firewall sends their requests for port 80 to a node.
+//! Tests unconfigured clients whose port 80 traffic a firewall redirects to a node.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -12,14 +12,14 @@ use tempfile::TempDir;
 
 use crate::clients::{apt_get, deb_repository};
 
-/// A server beyond the router, and an address of the router that stands for the node.
+/// Sets up a server beyond the router, and a router address that represents the node.
 const WORLD: &str = "
 echo 1 > /proc/sys/net/ipv4/ip_forward
 ip addr add 192.0.2.80/32 dev lo
 ip addr add 2001:db8::80/128 dev lo nodad
 ip addr add 10.77.0.253/32 dev br0";
 
-/// It maps a port of its own to the node, too.
+/// Makes the router forward one of its own ports to the node.
 const MAPPED: &str = "nft -f - <<'END'
 table ip mapped {
   chain prerouting {
@@ -30,7 +30,7 @@ table ip mapped {
 END
 ";
 
-/// The node is the router of the first host.
+/// Makes the node the default gateway of the first host.
 const GATEWAY: &str = "
 ip -n h1 route replace default via 10.77.0.2
 ip -n h1 -6 route replace default via fd77::2
@@ -44,10 +44,10 @@ table inet imirror {
 }
 END";
 
-/// A repository that shares its name with a folder of the server.
+/// A repository with the same name as a directory on the server.
 const REPOSITORY: &str = "[repos.debian]\nupstreams = [\"http://192.0.2.80/elsewhere\"]\n";
 
-/// The rules for a router that `deploy/squid/README.md` has.
+/// Returns the router rules from `deploy/squid/README.md`.
 fn router() -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid/README.md");
     let page = std::fs::read_to_string(page).unwrap();
@@ -75,7 +75,7 @@ impl Site {
         Self { lan, node, origin }
     }
 
-    /// A client's request to a host at port 80.
+    /// Sends a client request to port 80 of `host`.
     fn get(&self, host: &str, path: &str) -> Answer {
         get(self.lan.host(0), &format!("{host}:80"), host, path)
     }
@@ -104,7 +104,7 @@ impl Site {
         assert_eq!(self.origin.sent("imirror-hello_1.0_all.deb"), package.len(), "once over the uplink");
     }
 
-    /// The node itself is asked by its address and port.
+    /// Checks requests that are sent directly to the node's address and port.
     fn serves_its_own(&self) {
         let ask = |path: &str| get(self.lan.host(0), "10.77.0.2:3142", "10.77.0.2:3142", path);
         assert_eq!(ask("/-/health").body, b"ok\n");
@@ -125,7 +125,7 @@ fn traffic_redirected_by_a_router_is_served() {
     site.serves_its_own();
     assert_eq!(site.origin.seen("/-/health").len(), 1, "a host is asked once whether it is a node");
 
-    // Of what is stored nobody needs the server, nor has it to answer that question.
+    // Cached files are served even if the server is down and cannot be probed.
     let mut site = site;
     site.origin.set_down(true);
     site.node.stop();
@@ -142,7 +142,7 @@ fn traffic_intercepted_by_a_gateway_node_is_served() {
     assert!(site.origin.seen("/-/health").is_empty(), "the kernel knows whom they have asked");
     let answer = site.get("192.0.2.80", "/");
     assert!(answer.field("via").is_some_and(|via| via.contains("lab1 (imirror)")));
-    // It is no way to what listens on the node's machine alone.
+    // A forged `Host` header must not reach services on the node's loopback interface.
     let refused = get(site.lan.host(0), "192.0.2.80:80", "127.0.0.1", "/a.deb");
     assert_eq!(refused.status, 403, "{}", String::from_utf8_lossy(&refused.body));
 }
@@ -151,7 +151,7 @@ fn traffic_intercepted_by_a_gateway_node_is_served() {
 fn node_recognises_its_other_names_on_port_80() {
     let site = Site::behind(&router());
     site.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(content(1, 50_000)));
-    // A reverse proxy that hands on the host and says nothing of itself.
+    // Start a reverse proxy that forwards the `Host` header and does not identify itself.
     let (proxy, node): (_, SocketAddr) = (site.lan.host(2).clone(), "10.77.0.2:3142".parse().unwrap());
     let listener = proxy.within(|| TcpListener::bind("10.77.0.3:80").unwrap());
     std::thread::spawn(move || {

@@ -1,4 +1,5 @@
-//! Container images: the node as a mirror of registries that want tokens, redirect, count and misbehave; and a real podman.
+//! Tests the node as a mirror of container registries that require tokens, redirect, limit rates and misbehave, and
+//! with a real podman.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -15,7 +16,7 @@ use tempfile::TempDir;
 use crate::disk::holder_and_full_node;
 use crate::site::{alive, member};
 
-/// Registries that the node trusts, and the folder with the certificate of their authority.
+/// A certificate authority for test registries, and the directory from which the node reads its certificate.
 struct World {
     authority: Authority,
     folder: TempDir,
@@ -40,7 +41,7 @@ impl World {
     }
 }
 
-/// By the way of podman and its kin, which have the registry in the path.
+/// Sends a request with the registry name in the path, as podman does.
 fn get(node: &Node, registry: &Registry, rest: &str) -> Answer {
     node.ask("GET", &format!("/v2/{}/{rest}", registry.name()), &node.address(), &[])
 }
@@ -63,7 +64,7 @@ fn same_digest_is_one_object_everywhere() {
 
     let got = get(&node, &one, &format!("lab/a/blobs/{digest}"));
     assert!(got.body == layer && got.complete);
-    // containerd and Docker say in the query which registry they mean.
+    // containerd and Docker name the registry in the query string.
     let name = other.name().replace(':', "%3A");
     let got = ask("GET", &format!("/v2/team/b/blobs/{digest}?ns={name}"));
     assert!(got.body == layer && got.field("docker-content-digest") == Some(&digest));
@@ -71,7 +72,7 @@ fn same_digest_is_one_object_everywhere() {
     assert_eq!((head.status, head.field("content-length")), (200, Some("1000000")));
     assert_eq!((one.sent(&digest), other.sent(&digest)), (layer.len(), 0));
 
-    // The token is for the registry, not for whom it sends the node to.
+    // The token is sent to the registry but not to the redirect target.
     let [.., asked, sent] = &one.seen("GET", &digest)[..] else { panic!("one way to the blob") };
     assert!(asked.fields.contains_key("authorization") && !sent.fields.contains_key("authorization"));
 
@@ -89,7 +90,7 @@ fn same_digest_is_one_object_everywhere() {
     assert_eq!(one.seen("GET", "/manifests/").len(), 1, "a tag is looked up by HEAD");
     assert_eq!(one.seen("GET", "/token").len(), 1, "a token is kept");
 
-    // A client with an account gets it at the registry itself; nothing of it comes here.
+    // Private images are not cached. A client with an account pulls them directly from the registry.
     let [manifest, digest] = one.push("lab/secret:1", content(2, 1000));
     one.close("lab/secret");
     for rest in ["manifests/1", &format!("manifests/{manifest}"), &format!("blobs/{digest}")] {
@@ -188,7 +189,7 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
 
     let hears = || get(&nodes[1], &registry, "lab/nothing/manifests/1").body;
     nodes[1].wait_for(|| String::from_utf8_lossy(&hears()).contains("429"));
-    // That it has the last manifest of a tag, a node tells the others a moment later.
+    // A node announces the latest manifest of a tag to its peers after a short delay.
     nodes[1].wait_for(|| get(&nodes[1], &registry, "lab/known/manifests/1").status == 200);
     let asked = || registry.seen("", "/manifests/").len();
     let so_far = asked();
@@ -325,7 +326,7 @@ fn paged_tag_list_is_complete_when_its_links_are_followed() {
     assert_eq!((&*tags(&second), second.field("link")), (r#"["c"]"#, None));
 }
 
-/// podman tries that first.
+/// podman tries TLS before it tries plain HTTP.
 #[test]
 fn tls_handshake_on_the_plain_port_is_refused_at_once() {
     let node = Node::start(&[], "");
@@ -334,7 +335,7 @@ fn tls_handshake_on_the_plain_port_is_refused_at_once() {
     assert!(connection.read(1_000_000).starts_with(b"HTTP/1.1 400"), "an answer, and the end of the connection");
 }
 
-/// A layer as podman unpacks it: an archive with one file.
+/// Returns an image layer: an archive that contains one file.
 fn archive(data: &[u8]) -> Vec<u8> {
     let folder = TempDir::new().unwrap();
     std::fs::write(folder.path().join("data"), data).unwrap();
@@ -366,7 +367,7 @@ fn podman_pulls_through_the_node_and_falls_back_to_upstream() {
         let layer = archive(&content(1, 2_000_000));
         let [manifest, digest] = registry.push("lab/a:1", layer.clone());
 
-        // The names are known to this thread and all that it starts.
+        // A private mount namespace makes the host names visible only to this thread and its children.
         #[expect(deprecated, reason = "deprecated for what it does to file descriptors, which are not touched here")]
         rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNS).expect("mount namespaces need root");
         let mount = "mount --make-rprivate / && mount --bind \"$0\" /etc/hosts";

@@ -1,5 +1,5 @@
-//! Tests of repositories' promises: one package by any mirror is one object, wrong bytes are never kept, and names that the
-//! metadata has are had from whichever mirror has them.
+//! Tests the use of repository checksums. A package is one object on all mirrors, wrong bytes are never cached, and a
+//! listed file is fetched from any mirror that has it.
 
 use std::path::Path;
 use std::process::Command;
@@ -20,13 +20,13 @@ pub(crate) fn pool(name: &str) -> String {
     format!("/d/pool/{name}_1_amd64.deb")
 }
 
-/// A day of November 2025.
+/// Formats a date in November 2025.
 pub(crate) fn date(day: u8) -> String {
     let name = ["Sat", "Sun", "Mon", "Tue", "Wed", "Thu", "Fri"][usize::from(day - 1) % 7];
     format!("{name}, {day:02} Nov 2025 10:11:12")
 }
 
-/// Puts a repository of these packages on an origin.
+/// Publishes a repository of `packages` on `origin`.
 pub(crate) fn publish(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
     let paragraph = |(name, body): &(&str, &[u8])| {
         let (path, size, sha) = (&pool(name)[3..], body.len(), sha256(body));
@@ -47,7 +47,7 @@ pub(crate) fn publish(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
     }
 }
 
-/// As `apt-get update` would.
+/// Requests the metadata as `apt-get update` does.
 pub(crate) fn update(node: &Node, origin: &Origin) {
     for path in [RELEASE, LIST] {
         let answer = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
@@ -78,12 +78,12 @@ fn package_from_two_mirrors_is_fetched_once() {
         by_two.field("cache-status")
     );
     assert_eq!((one.sent(".deb"), two.sent(".deb")), (body.len(), 0));
-    // A file that the metadata names needs no question to upstream.
+    // A file that is listed in the metadata needs no revalidation.
     assert_eq!(one.seen(&pool("hello")).len(), 1);
     assert!(get(&node, &one, "hello").body == body);
     assert_eq!(one.seen(&pool("hello")).len(), 1);
 
-    // Nothing of that has to be learnt again after a start.
+    // The parsed metadata survives a restart.
     node.stop();
     node.run();
     assert!(get(&node, &two, "other").body == other);
@@ -168,7 +168,7 @@ fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
     update(&node, &origin);
     origin.put(&pool("hello"), Page::new(right.clone()));
     assert!(get(&node, &origin, "hello").body == right);
-    // The new version of a repository, under the same name.
+    // Publish new content under the same package name.
     let newest = content(3, 60_000);
     publish(&origin, 2, &[("hello", &newest)]);
     update(&node, &origin);
@@ -181,14 +181,15 @@ fn package_from_newer_unrequested_metadata_is_served_correctly() {
     publish(&origin, 1, &[("hello", &content(1, 50_000)), ("other", &content(2, 50_000))]);
     let node = Node::start(&[origin.address()], "");
     update(&node, &origin);
-    // This client has its metadata from elsewhere.
+    // The client obtained the new metadata without using the node.
     let (longer, other) = (content(3, 60_000), content(4, 50_000));
     publish(&origin, 2, &[("hello", &longer), ("other", &other)]);
     let answer = get(&node, &origin, "hello");
     assert_eq!((answer.status, answer.body == longer), (200, true));
     assert!(get(&node, &origin, "other").body == other);
 
-    // Of the same length no byte tells before the last one: upstream is asked for the root first.
+    // With equal lengths, a mismatch would show only at the last byte, so the node revalidates the top-level metadata
+    // first.
     let same = content(5, 50_000);
     publish(&origin, 3, &[("hello", &longer), ("other", &same), ("third", &same)]);
     update(&node, &origin);
@@ -198,14 +199,14 @@ fn package_from_newer_unrequested_metadata_is_served_correctly() {
         assert!(get(&node, &origin, "other").body == newest);
     }
 
-    // If the newest root does not name it either, a client gets upstream's file.
+    // If the file does not match the newest metadata either, the client gets upstream's file.
     origin.put(&pool("third"), Page::new(content(7, 70_000)));
     for _ in 0..2 {
         assert!(get(&node, &origin, "third").body == content(7, 70_000));
     }
 }
 
-/// As with reproducible builds, on a server without tags.
+/// This happens with reproducible builds on a server that sends no ETags.
 #[test]
 fn metadata_updates_are_detected_although_the_date_never_changes() {
     let origin = Origin::start();
@@ -220,7 +221,7 @@ fn metadata_updates_are_detected_although_the_date_never_changes() {
     let node = Node::start(&[origin.address()], "");
     update(&node, &origin);
     assert!(get(&node, &origin, "hello").body == first);
-    // This client has its metadata from elsewhere.
+    // The client obtained the new metadata without using the node.
     publish(2, &second);
     assert!(get(&node, &origin, "hello").body == second);
 }
@@ -229,7 +230,7 @@ fn metadata_updates_are_detected_although_the_date_never_changes() {
 fn conflicting_package_indexes_defer_to_upstream() {
     let origin = Origin::start();
     let (old, new) = (content(1, 50_000), content(2, 50_000));
-    // One pool of two suites, of which one still names what was there before.
+    // Two suites share a pool, and one of them still lists the old content.
     publish(&origin, 2, &[("hello", &old)]);
     for path in [RELEASE, LIST] {
         origin.put(&path.replace("stable", "frozen"), origin.page(path));
@@ -302,17 +303,17 @@ fn corrupt_mirror_is_detected_and_avoided() {
     bent[1_000_000] ^= 1;
     bad.put(&pool("large"), Page::new(bent));
 
-    // Of the large one much has gone out before the last byte can be compared: the client sees that it breaks off, and asks again.
+    // Most of a large file is sent before its digest can be checked. The client sees a truncated response and retries.
     let first = get(&node, &bad, "large");
     assert!(first.body.len() < large.len(), "{} bytes", first.body.len());
     assert!(get(&node, &bad, "large").body == large);
     assert!(node.log().contains("a server sent wrong bytes"), "{}", node.log());
-    // From now on the other one is asked first.
+    // From now on, the good mirror is tried first.
     assert!(get(&node, &bad, "next").body == next);
     assert_eq!((bad.sent("next_1_amd64.deb"), good.sent("next_1_amd64.deb")), (0, next.len()));
 }
 
-/// Perhaps it is the metadata that is out of date: then the client's is, too, or it knows better.
+/// The node's metadata can be out of date, so the client is left to verify the package against its own.
 #[test]
 fn package_that_contradicts_its_index_is_aborted_once_then_passed_through() {
     let origin = Origin::start();
@@ -336,7 +337,7 @@ fn wrong_bytes_of_a_small_package_reach_no_client() {
     }
     let node = Node::start(&[bad.address(), good.address()], "");
     update(&node, &bad);
-    // It is not configured as a mirror of the first, but has the same list.
+    // The second mirror is not configured as an alternative, but it serves the same package index.
     update(&node, &good);
     let mut bent = small.clone();
     bent[20_000] ^= 1;
@@ -361,7 +362,7 @@ fn listed_files_are_fetched_from_the_mirror_that_has_them() {
     update(&node, &other);
     let answer = get(&node, &lagging, "hello");
     assert_eq!((answer.status, answer.body == body), (200, true));
-    // One that has another version of another length is passed over before a byte of it goes out.
+    // A mirror whose version has a different length is skipped before any of its bytes are served.
     let (one, two) = (content(2, 70_000), content(3, 70_001));
     publish(&lagging, 2, &[("hello", &one)]);
     publish(&other, 2, &[("hello", &one)]);
@@ -398,12 +399,12 @@ fn malformed_metadata_passes_through_unchanged() {
     assert!(get(&node, &origin, "hello").body == body);
     node.wait_for(|| node.status()["errors"][0]["what"] == origin.url(RELEASE));
     assert!(node.log().contains("cannot parse the metadata"));
-    // Nor are bytes that are no text at all.
+    // Binary garbage also passes through unchanged.
     origin.put(RELEASE, Page::new(content(1, 100_000)));
     assert_eq!(node.get_with(&origin.url(RELEASE), &["Cache-Control: max-age=0"]).body, content(1, 100_000));
 }
 
-/// Two mirrors of one tree, and a client of each.
+/// Uses two mirrors of one repository, with one client for each.
 #[test]
 fn uncacheable_metadata_invalidates_earlier_expected_checksums() {
     let origin = Origin::start();
@@ -467,7 +468,7 @@ fn dnf_with_two_mirrors_causes_one_download() {
     });
 }
 
-/// A repository whose list names this package, if any.
+/// Publishes an RPM repository whose index lists `package`, if given.
 fn rpm_root(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
     let named = package.map(|(path, body)| {
         format!(
@@ -501,7 +502,7 @@ fn packages_above_a_configured_repository_are_served() {
     );
     let node = Node::start(&[origin.address(), other.address()], &more);
     let get = |path: &str| request(&node.address(), "GET", path, &node.address(), &[]);
-    // The path that a client makes of `/lab/../../pool/a-1-1.x86_64.rpm`.
+    // Clients normalise `/lab/../../pool/a-1-1.x86_64.rpm` to this path.
     let path = "/pool/a-1-1.x86_64.rpm";
     assert_eq!(get(path).status, 400, "nobody knows which repository that is about");
     assert_eq!(get("/lab/repodata/repomd.xml").status, 200);
@@ -515,7 +516,7 @@ fn packages_above_a_configured_repository_are_served() {
     assert_eq!(get("/none/here").status, 404);
 }
 
-/// Amazon Linux has all of its packages there.
+/// Amazon Linux stores all of its packages above the repository directory.
 #[test]
 fn packages_above_their_repository_are_identified_by_its_index() {
     let (one, two) = (Origin::start(), Origin::start());
@@ -532,7 +533,7 @@ fn packages_above_their_repository_are_identified_by_its_index() {
     }
     node.wait_for(|| known(0) && known(1));
     assert!(node.get(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")).body == body);
-    // A question changes nothing: under the other URL it has been here as long.
+    // A lookup has no side effects, and reports the same caching time under both URLs.
     let lookup = |url: String| {
         let said = node.command(&["lookup", &url, "--json"]).output().unwrap().stdout;
         let said: serde_json::Value = serde_json::from_slice(&said).unwrap();
@@ -543,7 +544,7 @@ fn packages_above_their_repository_are_identified_by_its_index() {
     assert!(node.get(&two.url("/x/yum/pool/ab/a-1-1.x86_64.rpm")).body == body);
     let why = String::from_utf8(node.command(&["why", "a"]).output().unwrap().stdout).unwrap();
     assert!(why.contains(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")) && !why.contains("/../"), "{why}");
-    // The path that a client makes of `/lab/../../pool/ab/a-1-1.x86_64.rpm`.
+    // Clients normalise `/lab/../../pool/ab/a-1-1.x86_64.rpm` to this path.
     assert!(request(&node.address(), "GET", "/pool/ab/a-1-1.x86_64.rpm", &node.address(), &[]).body == body);
     assert_eq!((one.sent(".rpm"), two.sent(".rpm")), (body.len(), 0), "one package, one download");
 }
@@ -556,7 +557,7 @@ fn package_cached_without_its_index_is_not_fetched_again() {
     let site = site_with(2, &origin, "");
     assert!(get(&site[0], &origin, "hello").body == hello);
     update(&site[1], &origin);
-    // As soon as the node has heard of it.
+    // Wait until the second node has learned that its peer holds the package.
     let only = ["Cache-Control: only-if-cached"];
     site[1].wait_for(|| site[1].get_with(&origin.url(&pool("hello")), &only).status == 200);
     assert!(get(&site[1], &origin, "hello").body == hello);
@@ -564,14 +565,14 @@ fn package_cached_without_its_index_is_not_fetched_again() {
     site[0].wait_for(|| site[0].get_with(&origin.url(&pool("other")), &only).status == 200);
     assert!(get(&site[0], &origin, "other").body == other);
     assert_eq!(origin.sent(".deb"), hello.len() + other.len());
-    // Another content of the same name and length is none.
+    // Different content with the same name and length is not a match.
     publish(&origin, 2, &[("hello", &changed), ("other", &other)]);
     update(&site[1], &origin);
     let answer = get(&site[1], &origin, "hello");
     assert!(answer.complete && answer.body == changed);
 }
 
-/// Arch's databases are themselves the lists: who has one asks in the same moment for a package.
+/// A pacman database is itself the package index, so a client requests packages immediately after receiving it.
 #[test]
 fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
     let (one, two) = (Origin::start(), Origin::start());
@@ -612,7 +613,7 @@ fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
 fn wrong_package_index_does_not_corrupt_the_cache() {
     let origin = Origin::start();
     let (right, wrong) = (content(1, 300_000), content(2, 300_000));
-    // One pool of two suites, of which one has a digest that was never right.
+    // Two suites share a pool, and one of them lists a digest that was never correct.
     publish(&origin, 1, &[("hello", &wrong)]);
     for path in [RELEASE, LIST] {
         origin.put(&path.replace("stable", "broken"), origin.page(path));
@@ -648,7 +649,7 @@ fn generated_metalink_names_the_current_metadata() {
     let folder = TempDir::new().unwrap();
     run(&mut dnf_install(&format!("metalink=http://{}/-/metalink/lab", node.address()), folder.path()));
     assert!(dnf_has(folder.path()) == package);
-    // A mirror that is not there delays no list for long, and what is stored is what clients get.
+    // If the mirror is down, the metalink is not delayed for long and describes the cached metadata.
     origin.set_down(true);
     assert!(names(&std::fs::read(&root).unwrap()));
 }

@@ -1,5 +1,5 @@
-//! Repositories that are published anew all the time, on two mirrors of which one lags, in an order that no mirror should have; and
-//! real clients that install from them through two nodes of a site. None of them may ever fail.
+//! Tests real clients that install through two nodes while a repository is continuously republished. One of the two
+//! mirrors lags, and files are updated in an unsafe order. No client is allowed to fail.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,19 +14,19 @@ use tempfile::TempDir;
 use super::clients::{apt_command, dnf_command, run};
 use super::site::site_at;
 
-/// The clients go on at least so long, and until each has got so many generations.
+/// The clients run for at least this long, and until each has received `GENERATIONS` generations.
 const LONG: Duration = Duration::from_secs(60);
 const GENERATIONS: usize = 5;
 
-/// Between two generations.
+/// The interval between generations.
 const EVERY: Duration = Duration::from_millis(1500);
 
-/// A generation's packages go from a mirror when it has been replaced so many times, and all clients have got a later one.
+/// A generation's packages are deleted after this many newer generations, once all clients have moved on.
 const KEPT: u64 = 6;
 
 const NAMES: [&str; 3] = ["im-a", "im-b", "im-c"];
 
-/// A package's content in a generation.
+/// Returns the content of a package in the given generation.
 fn body(name: &str, generation: u64) -> Vec<u8> {
     content(generation * 7 + name.bytes().map(u64::from).sum::<u64>(), 30_000)
 }
@@ -38,7 +38,7 @@ fn file(name: &str, generation: u64, form: &str) -> String {
     }
 }
 
-/// A repository as files: what is to be there first, the lists, and the root.
+/// The files of one generation: packages, package indexes and top-level metadata.
 struct Generation {
     packages: Vec<(String, Vec<u8>)>,
     lists: Vec<(String, Vec<u8>)>,
@@ -88,7 +88,7 @@ fn rpm(number: u64, _: &Key) -> Generation {
         NAMES.len()
     );
     let sha = sha256(list.as_bytes());
-    // Under one name in all generations, which is the hardest.
+    // Using the same index path in every generation is the hardest case.
     let path = "repodata/primary.xml";
     let repomd = format!(
         r#"<?xml version="1.0"?><repomd xmlns="http://linux.duke.edu/metadata/repo"><revision>{number}</revision><data type="primary"><checksum type="sha256">{sha}</checksum><open-checksum type="sha256">{sha}</open-checksum><location href="{path}"/><timestamp>{number}</timestamp><size>{0}</size><open-size>{0}</open-size></data></repomd>"#,
@@ -132,14 +132,14 @@ impl Key {
         self.0.path().join("public.gpg")
     }
 
-    /// The same as text.
+    /// Exports the public key in ASCII armour and returns its path.
     pub(super) fn public_armoured(&self) -> PathBuf {
         let path = self.0.path().join("public.asc");
         std::fs::write(&path, self.gpg().args(["--armor", "--export"]).output().unwrap().stdout).unwrap();
         path
     }
 
-    /// A signature in a file of its own.
+    /// Returns a detached signature of `text`.
     pub(super) fn detached(&self, text: &str) -> Vec<u8> {
         let (plain, signature) = (self.0.path().join("text"), self.0.path().join("text.sig"));
         std::fs::write(&plain, text).unwrap();
@@ -147,7 +147,7 @@ impl Key {
         std::fs::read(signature).unwrap()
     }
 
-    /// The same not as text.
+    /// Returns a detached signature of `text` in binary form.
     pub(super) fn detached_binary(&self, text: &str) -> Vec<u8> {
         let (plain, signature) = (self.0.path().join("text"), self.0.path().join("text.bin"));
         std::fs::write(&plain, text).unwrap();
@@ -165,7 +165,7 @@ impl Key {
 
 impl Drop for Key {
     fn drop(&mut self) {
-        // Its agent ends with it.
+        // Stop the GnuPG agent that was started for this key.
         let _ = Command::new("gpgconf").arg("--homedir").arg(self.0.path()).args(["--kill", "all"]).status();
     }
 }
@@ -177,15 +177,15 @@ fn put(origin: &Origin, files: &[(String, Vec<u8>)], number: u64) {
     }
 }
 
-/// The files that a client has got so far.
+/// The generations that a client has received so far.
 #[derive(Default)]
 struct Progress {
-    /// How many different generations.
+    /// The number of distinct generations received.
     different: AtomicUsize,
     latest: AtomicU64,
 }
 
-/// Publishes on two mirrors, of which the second is up to a generation behind, until it is over.
+/// Publishes generations on two mirrors until the test ends. The second mirror lags by up to one generation.
 fn publish(
     origins: &[Origin; 2],
     make: fn(u64, &Key) -> Generation,
@@ -204,7 +204,7 @@ fn publish(
         let generation = make(number, key);
         let pause = || std::thread::sleep(EVERY / 4);
         put(&origins[0], &generation.packages, number);
-        // The two do not fit each other for a while, now this way, now that.
+        // The top-level metadata and the indexes are briefly inconsistent. Alternate which is updated first.
         let (first, second) = match number % 2 {
             0 => (&generation.roots, &generation.lists),
             _ => (&generation.lists, &generation.roots),
@@ -220,7 +220,8 @@ fn publish(
             put(&origins[1], &old.roots, number);
             pause();
         }
-        // Of what nobody has fetched and no mirror has any more nobody can be helped.
+        // Keep packages that a client may still need, because the node cannot serve an uncached file that no mirror
+        // has.
         let needed = clients.iter().map(|client| client.latest.load(Ordering::SeqCst)).min().unwrap();
         while oldest < needed && oldest + KEPT <= number {
             for origin in origins {
@@ -232,7 +233,7 @@ fn publish(
     }
 }
 
-/// Runs a client over and over; returns the generations that it has got, in order.
+/// Runs a client repeatedly and returns the generations that it received, in order.
 fn client(is_over: &AtomicBool, progress: &Progress, once: impl Fn() -> Vec<(String, Vec<u8>)>) -> Vec<u64> {
     let mut got = Vec::new();
     while !is_over.load(Ordering::SeqCst) {
@@ -277,7 +278,7 @@ fn hammer(
         [packages, lists, roots].iter().for_each(|files| put(origin, files, 1));
     }
     let site = site_at(2, &[origins[0].address(), origins[1].address()]);
-    // Each node has seen each mirror when it was whole: who comes for the first time to one that is not cannot be helped.
+    // Let each node see each mirror in a consistent state first. Otherwise it has no generation to fall back on.
     for (node, origin) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         once(&site[node].address(), &origins[origin], TempDir::new().unwrap().path(), &key);
     }
@@ -297,7 +298,7 @@ fn hammer(
             .collect();
         let end = Instant::now() + LONG;
         let got_on = || progress.iter().all(|client| client.different.load(Ordering::SeqCst) >= GENERATIONS);
-        // A client that fails ends it, too.
+        // The loop also ends if a client fails.
         while (Instant::now() < end || !got_on()) && clients.iter().all(|client| !client.is_finished()) {
             std::thread::sleep(Duration::from_millis(100));
         }

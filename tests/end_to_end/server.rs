@@ -1,4 +1,4 @@
-//! The ways in: mirror paths, pipelining, tunnels, pages, permissions, the parent proxy.
+//! Tests the HTTP server: mirror paths, pipelining, tunnels, built-in pages, access control and the parent proxy.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -47,7 +47,7 @@ fn ten_pipelined_requests_are_answered_in_order_with_title_case_names() {
     assert!(String::from_utf8_lossy(&bytes).contains("\r\nContent-Length: 50000\r\n"));
 }
 
-/// A hot object is answered before the request has been looked at in full: nobody can tell.
+/// The fast path serves hot objects without fully parsing the request. Clients must not see a difference.
 #[test]
 fn fast_path_response_matches_the_normal_response() {
     let origin = Origin::start();
@@ -61,7 +61,7 @@ fn fast_path_response_matches_the_normal_response() {
             connection.send(&format!("GET {target} HTTP/1.1\r\nHost: {}\r\n{fields}\r\n", node.address()));
             let mut answer = connection.answer(false).expect("an answer");
             assert!(answer.status == 200 && answer.complete && answer.body == body);
-            // These may change from one to the next.
+            // These headers can differ between responses.
             answer.fields.retain(|(name, _)| name != "date" && name != "age");
             answer.fields.sort();
             answer.fields
@@ -80,7 +80,7 @@ fn fast_path_response_matches_the_normal_response() {
             assert_eq!(ask(&mut second, apk), told);
             assert_eq!(ask(&mut second, &format!("Connection: keep-alive\r\n{apk}")), wanted);
         }
-        // From here on it is hyper's.
+        // An unknown header makes the fast path hand the connection over to hyper.
         assert_eq!(ask(&mut second, "X-Else: 1\r\n"), wanted);
         assert_eq!(ask(&mut second, apk), told);
         let mut raw = std::net::TcpStream::connect(node.address()).unwrap();
@@ -136,7 +136,7 @@ fn connect_reaches_permitted_ports_only() {
         client.read_exact(&mut byte).unwrap();
         head.extend(byte);
     }
-    // To librepo any other phrase is the answer of the file's own server.
+    // With any other reason phrase, librepo takes this response for the origin server's.
     assert!(head.starts_with(b"HTTP/1.1 200 Connection established\r\n"), "{}", String::from_utf8_lossy(&head));
     client.write_all(b"hello").unwrap();
     let mut back = [0; 5];
@@ -158,12 +158,13 @@ fn node_serves_its_own_endpoints_and_checks_the_host_name() {
     assert!(String::from_utf8(page("/-/", &address).body).unwrap().contains("href=/-/clients"));
     assert!(String::from_utf8(page("/-/clients", &address).body).unwrap().contains(&address));
     assert_eq!(page("/-/health", "lab1.example.org:3142").body, b"ok\n", "whatever name leads here");
-    // A web page whose name was made to lead here cannot read the pages that tell more.
+    // A web page that uses DNS rebinding must not be able to read the status.
     let elsewhere = page("/-/api/status", "evil.example.org");
     assert_eq!(elsewhere.status, 307);
     assert_eq!(elsewhere.field("location"), Some(format!("http://{address}/-/api/status").as_str()));
     assert_eq!(request(&address, "POST", "/-/api/purge?http://x/", &address, &[]).status, 404);
-    // Without Host there is no telling whether the name is foreign; who speaks 1.0 has none to give.
+    // A request without `Host` cannot be checked for a foreign name. It is accepted only for HTTP/1.0, where the header
+    // is optional.
     for (version, status) in [("1.1", 400), ("1.0", 200)] {
         let mut connection = Connection::open(&address);
         connection.send(&format!("GET /-/health HTTP/{version}\r\n\r\n"));
@@ -210,7 +211,7 @@ fn node_follows_redirects_itself() {
     let node = Node::start(&[origin.address(), elsewhere.address()], "");
     let body = content(1, 10_000);
     elsewhere.put("/real_1.deb", Page::new(body.clone()));
-    // A redirect is a short answer with a Location.
+    // Start a minimal server that responds with a redirect.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let location = elsewhere.url("/real_1.deb");
@@ -230,7 +231,7 @@ fn node_follows_redirects_itself() {
     assert_eq!(node.get(&format!("http://{refused}/a_1.deb")).status, 403, "loopback is refused unless permitted");
 }
 
-/// The status tells apt whether a file is missing or its server in trouble.
+/// apt needs the status to distinguish a missing file from a server failure.
 #[test]
 fn interrupted_upstream_response_delivers_its_headers_and_first_bytes() {
     let origin = Origin::start();

@@ -1,5 +1,5 @@
-//! One line on a client, `curl http://NODE/-/setup | sh`, with the real apt and repositories over HTTPS: the second client's package
-//! costs the uplink nothing, without the node apt goes on by itself, and `--undo` leaves nothing behind.
+//! Tests `curl http://NODE/-/setup | sh` with real apt and HTTPS repositories. A second client causes no package
+//! download, apt falls back to upstream without the node, and `--undo` removes every change.
 
 use std::cell::Cell;
 use std::net::TcpListener;
@@ -16,12 +16,12 @@ use tempfile::TempDir;
 use crate::clients::{deb_repository, run};
 use crate::republished::Key;
 
-/// The programs of a client.
+/// The distribution that provides a client's programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum System {
-    /// This machine's, with dnf 4.
+    /// This machine's distribution, with dnf 4.
     Stable,
-    /// Debian's testing, with dnf5. `tests/run` makes it.
+    /// Debian testing, with dnf5. `tests/run` creates this system.
     Today,
 }
 
@@ -38,14 +38,14 @@ impl System {
     }
 }
 
-/// A system with package managers that nobody has configured yet. What is written stays in memory.
+/// A system with unconfigured package managers. All writes go to memory.
 pub(super) struct Machine {
     namespace: Namespace,
     folder: TempDir,
 }
 
 impl Machine {
-    /// This machine's programs, and these files.
+    /// Creates a system with this machine's programs and the given files.
     pub(super) fn with(files: &[(&str, String)]) -> Self {
         Self::of(System::Stable, files)
     }
@@ -73,18 +73,18 @@ impl Machine {
         machine
     }
 
-    /// Runs lines of shell there; what they said.
+    /// Runs a shell script in the system and returns its output.
     pub(super) fn sh(&self, lines: &str) -> String {
         let mut command = self.namespace.command("chroot");
         run(command.arg(self.folder.path().join("all")).args(["sh", "-ec", lines]))
     }
 
-    /// A path there as this process can open it.
+    /// Translates a path in the system to one that the test process can open.
     pub(super) fn path(&self, path: &str) -> PathBuf {
         self.namespace.path(&self.folder.path().join("all").join(path.trim_start_matches('/')))
     }
 
-    /// All that a set-up may touch: names, permissions and contents.
+    /// Returns the names, permissions and contents of all files that setup can change.
     pub(super) fn configuration(&self) -> String {
         let places = "/etc/apt /etc/yum.repos.d /etc/dnf /etc/zypp /etc/sysconfig /etc/pacman* /etc/apk /etc/profile.d /usr/local/*bin /usr/local/lib/imirror \
                       /usr/lib/zypp /usr/sbin/apk";
@@ -92,11 +92,11 @@ impl Machine {
     }
 }
 
-/// A node that takes connections and never answers.
+/// A fake node that accepts connections and never responds.
 pub(super) struct SilentNode(TcpListener, Cell<usize>);
 
 impl SilentNode {
-    /// From now on the client knows no other.
+    /// Starts the fake node and makes it the only node of `client`.
     pub(super) fn named_to(client: &Machine) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -104,14 +104,15 @@ impl SilentNode {
         Self(listener, Cell::new(0))
     }
 
-    /// How many connections it has got in all.
+    /// Returns the total number of connections received.
     pub(super) fn asked(&self) -> usize {
         self.1.set(self.1.get() + self.0.incoming().map_while(Result::ok).count());
         self.1.get()
     }
 }
 
-/// Two clients in turn, then the second without the node and with it again. BASE in the files is the repository's URL.
+/// Runs two clients one after the other, and then the second without the node and with it again. `BASE` in `files` is
+/// replaced with the repository URL.
 fn one_line_is_enough(files: &[(&'static str, &str)]) {
     let tree = TempDir::new().unwrap();
     let package = signed_deb_repository(tree.path());
@@ -136,7 +137,7 @@ fn one_line_is_enough(files: &[(&'static str, &str)]) {
         let all = origin.sent(name) + packages * bytes.len();
         let said = machine.sh(APT);
         assert!(said.contains(&sha256(&bytes)), "{why}: {said}");
-        // The origin counts what it has sent, which may be after it has come.
+        // The origin can update its byte count after the client has received the data.
         let deadline = Instant::now() + Duration::from_secs(30);
         while origin.sent(name) < all && Instant::now() < deadline {
             std::thread::yield_now();
@@ -160,7 +161,7 @@ fn one_line_is_enough(files: &[(&'static str, &str)]) {
     costs(&second, 1, "by itself again");
 }
 
-// Each as a client that has nothing yet; they say the package's SHA-256.
+// These scripts download the package with an empty client cache and print its SHA-256.
 pub(super) const APT: &str =
     "rm -rf /var/lib/apt/lists /var/cache/apt; mkdir -p /var/lib/apt/lists/partial /var/cache/apt/archives/partial
     apt-get -q update; cd /var/cache/apt; apt-get -q download imirror-hello; sha256sum *.deb";
@@ -177,7 +178,8 @@ pub(super) const APT_SETTINGS: (&str, &str) = (
     "APT::Architecture \"amd64\"; APT::Sandbox::User \"root\"; Acquire::Languages \"none\";\n",
 );
 
-/// Makes a repository signed by TREE/key.gpg: nothing but HTTPS would protect it else, and it would be left alone.
+/// Creates a repository signed by `TREE/key.gpg`. An unsigned repository would bypass the cache, because only HTTPS
+/// protects it.
 fn signed_deb_repository(tree: &Path) -> PathBuf {
     let (package, key) = (deb_repository(tree), Key::new());
     let folder = tree.join("repo/dists/stable");
@@ -207,7 +209,7 @@ fn setup_configures_apt_with_a_mirror_list() {
     one_line_is_enough(&files);
 }
 
-/// A signed repository over plain HTTP, a node, and a client that the line has set up.
+/// A signed plain HTTP repository, a node, and a client configured by the setup command.
 struct Lab {
     origin: Origin,
     node: Node,
@@ -235,7 +237,7 @@ impl Lab {
         Self { origin, node, client, digest: sha256(&std::fs::read(package).unwrap()), _tree: tree }
     }
 
-    /// How many files clients have fetched from the server themselves while apt downloaded the package.
+    /// Downloads the package with apt and returns the number of requests that bypassed the node.
     fn past_the_node(&self) -> usize {
         let asked = || {
             let paths = ["/dists/stable/InRelease", PACKAGES, PACKAGE];
@@ -252,7 +254,7 @@ impl Lab {
 const PACKAGES: &str = "/dists/stable/main/binary-amd64/Packages.gz";
 const PACKAGE: &str = "/pool/imirror-hello_1.0_all.deb";
 
-/// apt stops where a transport is missing or ends early.
+/// apt normally aborts if a transport is missing or exits early.
 #[test]
 fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
     for system in System::BOTH {
@@ -266,7 +268,7 @@ fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
             "rm transport.pl",
             ": >transport.pl",
             "sed -i '/^sub field/,$d' transport.pl",
-            // So is a machine that got no more than a copy of apt.conf.d.
+            // This is also the state of a machine that received only a copy of `apt.conf.d`.
             "rm -r /usr/local/lib/imirror",
         ] {
             lab.client.sh(&format!("cd /usr/local/lib/imirror/apt; cp -a /whole/* .; {damage}"));
@@ -275,7 +277,7 @@ fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
     }
 }
 
-/// apt starts another transport for the server that a redirect leads to.
+/// apt starts another transport process for the target of a redirect.
 #[test]
 fn apt_tries_an_unresponsive_node_once_per_run() {
     let lab = Lab::new();
@@ -292,7 +294,7 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
     }
 }
 
-/// An upgrade that has stopped between perl and its libraries is for apt to finish.
+/// apt must be able to finish an upgrade that was interrupted between perl and its libraries.
 #[test]
 fn apt_falls_back_when_perl_is_broken() {
     let lab = Lab::new();
@@ -300,7 +302,7 @@ fn apt_falls_back_when_perl_is_broken() {
     assert_eq!(lab.past_the_node(), 3);
 }
 
-/// apt puts the folder of `RootDir` before the path of our program, too.
+/// apt also prefixes the path of the transport with `RootDir`.
 #[test]
 fn apt_works_with_another_root_directory() {
     let lab = Lab::new();
@@ -315,7 +317,7 @@ fn apt_works_with_another_root_directory() {
     assert!(seen.iter().all(|seen| seen.fields.contains_key("via")), "{said}");
 }
 
-/// People who had written the node as the proxy before gave it the name that they knew.
+/// A manually configured proxy can refer to the node by a different host name.
 #[test]
 fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
     let mut lab = Lab::new();
@@ -330,7 +332,7 @@ fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
 fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
     for signal in ["-KILL", "-STOP"] {
         let lab = Lab::new();
-        // The node waits for the rest of the package, the client would get it at once.
+        // Only the node's download stalls. A direct download would complete immediately.
         let page = lab.origin.page(PACKAGE);
         lab.origin.put(PACKAGE, page.clone().with(Trouble::StallAt(1_000_000)));
         std::thread::scope(|scope| {
@@ -345,7 +347,7 @@ fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
     }
 }
 
-/// A mirror that is busy for some seconds is asked again, as without a node.
+/// apt retries a mirror that is busy for a few seconds, as it does without a node.
 #[test]
 fn apt_waits_for_a_busy_mirror() {
     let lab = Lab::new();
@@ -353,7 +355,7 @@ fn apt_waits_for_a_busy_mirror() {
     lab.origin.put(PACKAGE, page.clone().with(Trouble::Status(503)));
     std::thread::scope(|scope| {
         let download = scope.spawn(|| lab.client.sh(APT));
-        // The node's request, and the client's own.
+        // Wait until the client has also tried the mirror directly.
         lab.node.wait_for(|| lab.origin.seen(PACKAGE).iter().any(|seen| !seen.fields.contains_key("via")));
         lab.origin.put(PACKAGE, page);
         let said = download.join().unwrap();
@@ -361,7 +363,7 @@ fn apt_waits_for_a_busy_mirror() {
     });
 }
 
-/// Over HTTPS, from which each client gets these itself.
+/// Each client must fetch these files directly over HTTPS.
 #[test]
 fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
     const TOKEN: &str = "hV7sQ2pLx9KdTz4R";

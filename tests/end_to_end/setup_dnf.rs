@@ -1,4 +1,5 @@
-//! dnf and its relatives on a client that was set up: in each run counts what they have read, and what no node may have goes past it.
+//! Tests dnf and its derivatives after client setup. Each run follows the effective dnf settings, and private content
+//! bypasses the cache.
 
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
@@ -11,7 +12,7 @@ use crate::setup::{Machine, SilentNode, System};
 
 const ROOT: &str = "/repodata/repomd.xml";
 
-/// A signed repository over HTTPS, which a client has five times, and a node.
+/// A node, a signed HTTPS repository, and a client that has the repository configured five times.
 struct Site {
     origin: Origin,
     node: Node,
@@ -48,7 +49,7 @@ impl Site {
         Self { origin, node, client, _files: files }
     }
 
-    /// Has the client itself asked the repository for its root, while dnf did this?
+    /// Runs dnf with `arguments` and returns whether it fetched the top-level metadata directly.
     fn goes_past(&self, arguments: &str) -> bool {
         let before = directly(&self.origin);
         let said = self.client.sh(&format!("dnf -y --releasever=1 {arguments} 2>&1"));
@@ -56,14 +57,14 @@ impl Site {
         directly(&self.origin) > before
     }
 
-    /// The same by a client that has no metadata yet.
+    /// Like `goes_past`, but clears the client's metadata cache first.
     fn goes_past_anew(&self, arguments: &str) -> bool {
         self.client.sh("rm -rf /var/cache/dnf /var/cache/libdnf5");
         self.goes_past(&format!("makecache {arguments}"))
     }
 }
 
-/// How often the root was asked for by others than a node.
+/// Counts the requests for top-level metadata that did not come from a node.
 fn directly(origin: &Origin) -> usize {
     origin.seen(ROOT).iter().filter(|seen| !seen.fields.contains_key("via")).count()
 }
@@ -114,7 +115,7 @@ fn package_named_like_a_subcommand_still_uses_the_node() {
     }
 }
 
-/// dnf enables their repositories after it has read the others.
+/// dnf enables source repositories after it has read the other repositories.
 #[test]
 fn source_packages_are_downloaded_through_the_node() {
     for system in System::BOTH {
@@ -128,7 +129,7 @@ fn source_packages_are_downloaded_through_the_node() {
     }
 }
 
-/// Scripts fetch from them, on other machines, too.
+/// Scripts download from the printed URLs, sometimes on other machines.
 #[test]
 fn dnf_prints_upstream_urls() {
     for system in System::BOTH {
@@ -195,7 +196,7 @@ fn private_url_is_never_sent_to_a_node() {
     assert_eq!(said.matches("or a token, which are never sent to a node").count(), private.len(), "{said}");
 }
 
-/// microdnf and PackageKit read these copies, and cannot be asked for their settings.
+/// microdnf and PackageKit read these copies, and their effective settings cannot be queried.
 #[test]
 fn repository_copies_keep_https_for_unsigned_content() {
     let site = Site::new(System::Stable);
@@ -216,7 +217,7 @@ fn repository_copies_keep_https_for_unsigned_content() {
     }
 }
 
-/// dnf5 lets no plugin change a base URL of the command line.
+/// dnf5 does not let a plugin change a base URL given on the command line.
 #[test]
 fn repository_from_the_command_line_is_left_unchanged() {
     let site = Site::new(System::Today);

@@ -1,4 +1,5 @@
-//! The report of the set-up script: it calls a repository cached only if the node has just served it as its package manager asks, and else says why.
+//! Tests the report of the setup script. A repository is reported as cached only if the node has just served it to a
+//! request like the package manager's. Otherwise the report gives the reason.
 
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
@@ -8,7 +9,7 @@ use tempfile::TempDir;
 use crate::setup::{APT_SETTINGS, Machine, System};
 use crate::setup_wrappers::APK;
 
-/// Each package manager with the root of its repository, that file's beginning, and how it introduces itself.
+/// For each package manager: its name, the path and first bytes of its top-level metadata, and its user agent.
 const MANAGERS: [(&str, &str, &str, &str); 5] = [
     ("apt", "/apt/dists/stable/InRelease", "-----BEGIN PGP SIGNED MESSAGE-----", "Debian APT-HTTP"),
     ("dnf", "/dnf/repodata/repomd.xml", "<repomd/>", "libdnf"),
@@ -17,7 +18,7 @@ const MANAGERS: [(&str, &str, &str, &str); 5] = [
     ("apk", "/apk/x86_64/APKINDEX.tar.gz", "index", "libfetch"),
 ];
 
-/// A server by HTTPS with these roots, and a client that has all five repositories.
+/// Creates an HTTPS origin with this metadata, and a client that has all five repositories.
 fn server_and_client(system: System, authority: &Authority, is_curl_there: bool) -> (Origin, Machine) {
     let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
     for (_, root, text, _) in MANAGERS {
@@ -39,7 +40,7 @@ fn server_and_client(system: System, authority: &Authority, is_curl_there: bool)
     );
     client.sh("chmod 755 /usr/sbin/apk");
     if !is_curl_there {
-        // As on Alpine.
+        // Alpine has BusyBox wget and no curl.
         client.sh("rm /usr/bin/curl; ln -sf busybox /usr/bin/wget");
     }
     (origin, client)
@@ -49,7 +50,7 @@ fn set_up(client: &Machine, node: &Node, manager: &str) -> String {
     client.sh(&format!("busybox wget -qO- http://{}/-/setup | sh -s -- --family {manager}", node.address()))
 }
 
-/// Some servers serve package managers alone.
+/// Some servers accept requests only from package managers.
 #[test]
 fn repositories_are_probed_with_their_package_managers_user_agent() {
     for (system, is_curl_there) in [(System::Stable, true), (System::Today, false)] {
@@ -74,7 +75,7 @@ fn untrusted_upstream_certificate_is_reported() {
     for (system, is_curl_there) in [(System::Today, true), (System::Stable, false)] {
         let (origin, client) = server_and_client(system, &Authority::default(), is_curl_there);
         let node = Node::start(&[origin.address()], "");
-        // busybox shows no field of an error. apk gets a redirect in its place.
+        // BusyBox wget does not show the headers of an error response. apk gets a redirect instead of an error.
         for (manager, ..) in MANAGERS.into_iter().filter(|(manager, ..)| is_curl_there || *manager == "apk") {
             let said = set_up(&client, &node, manager);
             assert!(said.contains("invalid peer certificate") && !said.contains("cached by"), "{system:?}: {said}");

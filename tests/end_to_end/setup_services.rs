@@ -1,5 +1,6 @@
-//! Services that read a package manager's settings without our program, under a real systemd. Debian has PackageKit only for apt, and no pamac:
-//! their units hold a process that does nothing, and their real libraries run in its view of the files.
+//! Tests services that read a package manager's settings without the imirror wrapper, under a real systemd. Debian has
+//! no pamac and has PackageKit only for apt, so the units run an idle process and the real libraries run in its mount
+//! namespace.
 
 use std::process::Command;
 
@@ -14,7 +15,7 @@ use crate::clients::{pacman_repository, rpm_repository, run};
 use crate::setup::System;
 use crate::setup_wrappers::{GLIBC, package_that_adds_others};
 
-/// A client, a node, and a server that has the same repositories as `one` and as `two`.
+/// A client, a node, and an origin that serves the same repositories under `one` and `two`.
 struct Site {
     client: Machine,
     node: Node,
@@ -23,7 +24,7 @@ struct Site {
 }
 
 impl Site {
-    /// BASE in the files is the server's URL. Nothing is set up yet.
+    /// Creates the site without running setup. `BASE` in `files` is replaced with the origin's URL.
     fn new(system: System, files: &[(&str, &str)]) -> Self {
         let (lan, tree) = (Lan::new(2), TempDir::new().unwrap());
         package_that_adds_others(tree.path());
@@ -56,14 +57,15 @@ impl Site {
         said
     }
 
-    /// Runs a line where the service does, after starting it if need be. PackageKit keeps no variable of its unit.
+    /// Runs a command in the service's namespace, starting the service if necessary. PackageKit discards the
+    /// environment variables of its unit.
     fn within(&self, service: &str, line: &str) -> String {
         self.client.shell(&format!(
             "systemctl start {service}; nsenter --mount --wd --target $(systemctl show --value -p MainPID {service}) sh -ec '{line}'"
         ))
     }
 
-    /// Has the client itself asked the server for this file meanwhile?
+    /// Runs `work` and returns whether the client requested `path` directly from the origin.
     fn goes_past(&self, path: &str, work: impl FnOnce() -> String) -> bool {
         let direct = || self.origin.seen(path).iter().filter(|seen| !seen.fields.contains_key("via")).count();
         let before = direct();
@@ -82,7 +84,7 @@ const PACKAGEKIT: (&str, &str) = ("/usr/lib/systemd/system/packagekit.service", 
 
 // --- PackageKit on dnf 4's library
 
-/// `refresh ID [RELEASE]` and `set ID KEY VALUE`, by the calls that PackageKit makes.
+/// A script that implements `refresh ID [RELEASE]` and `set ID KEY VALUE` with the libdnf calls that PackageKit makes.
 const LIBDNF: &str = r#"
 import ctypes, sys
 library = ctypes.CDLL('libdnf.so.2')
@@ -127,7 +129,7 @@ impl Site {
         self.goes_past(&format!("/{server}/repodata/repomd.xml"), || self.libdnf(&format!("refresh {id}")))
     }
 
-    /// Until the copy of a file has a node for so many repositories, and systemd watches again.
+    /// Waits until the copy of `file` uses a node for `by_node` repositories and systemd is watching for changes again.
     fn wait_for_copy(&self, file: &str, by_node: usize) {
         let done = format!(
             "[ $(grep -c ^baseurl=http://{} /run/imirror-client/dnf/repos.d{file}) = {by_node} ]
@@ -147,7 +149,7 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
         site.client.shell("systemctl stop packagekit");
     }
     assert_eq!(site.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*"), before);
-    // A package brings another repository while the service runs.
+    // Simulate a package that adds a repository while the service is running.
     site.within(
         "packagekit",
         &format!("printf \"[new]\\nbaseurl={}\\n\" >/etc/yum.repos.d/new.repo", site.origin.url("/two")),
@@ -168,7 +170,7 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
     assert!(site.client.shell("ls -A /etc/yum.repos.d") == "lab.repo\n");
 }
 
-/// GNOME Software upgrades the system so. The releases are called as the servers' folders.
+/// GNOME Software upgrades the system this way. The releases are named after the origin's directories.
 #[test]
 fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
     let mut site = with_packagekit_on_libdnf();
@@ -199,7 +201,8 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
     site.client.shell("rm /etc/os-release; echo VERSION_ID=one >/etc/os-release");
     for is_node_off in [false, true] {
         let each = ["plain", "listed", "linked"].into_iter().flat_map(|id| [(id, "one"), (id, "two")]);
-        // Without the node a plain list has only mirrors of this release. Distributions that PackageKit upgrades have metalinks.
+        // Without the node, a plain mirror list covers only the current release. Distributions that PackageKit upgrades
+        // use metalinks.
         for (id, release) in each.filter(|&asked| !is_node_off || asked != ("listed", "two")) {
             site.client.shell("rm -rf /tmp/cache");
             assert_eq!(site.refreshes_past(&format!("{id} {release}"), release), is_node_off, "{id} {release}");
@@ -207,7 +210,7 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
             assert!(root.ends_with(&format!("<!-- {release} -->")), "{id} {release}");
         }
         if !is_node_off {
-            // The copies stay as they are.
+            // Remove the program and mask its service, so that the copies are no longer updated.
             site.client.shell("rm -r /usr/local/lib/imirror; ln -sf /dev/null /etc/systemd/system/imirror-dnf.service; systemctl daemon-reload");
             site.node.stop();
         }
@@ -230,7 +233,7 @@ fn only_packagekit_toggles_are_written_to_the_repository_file() {
         site.wait_for_copy(LAB_REPO, by_node);
     }
     assert!(!site.refreshes_past("two", "two"));
-    // A change that systemd has missed.
+    // Make a change while systemd is not watching.
     site.within("packagekit", "systemctl stop imirror-dnf.path; python3 /libdnf.py set two enabled 0");
     site.client.shell("systemctl stop packagekit");
     assert_eq!(site.read(LAB_REPO), expected.replace("enabled=1", "enabled=0"));
@@ -247,7 +250,7 @@ fn packagekit_works_when_the_imirror_program_is_missing() {
     assert!(site.refreshes_past("one", "two"));
 }
 
-/// A service does not start at all with a file that systemd cannot bind.
+/// A service fails to start if systemd cannot bind-mount one of its files.
 #[test]
 fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
     let refuses = ("/etc/systemd/system/run-.service.d/no.conf", "[Service]\nBindPaths=/nowhere\n");
@@ -263,7 +266,8 @@ fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
 
 // --- dnf5 without its plugin
 
-/// And the plugin `local`, which Debian alone switches on, and which fails after each transaction without createrepo_c.
+/// Also removes the `local` plugin, which only Debian enables and which fails after each transaction without
+/// createrepo_c.
 const REMOVE_PLUGIN: &str = "rm /usr/lib/*/libdnf5/plugins/actions.so /etc/dnf/libdnf5-plugins/actions.conf /etc/dnf/libdnf5-plugins/local.conf";
 const MAKECACHE: (&str, &str) =
     ("/usr/lib/systemd/system/dnf5-makecache.service", "[Service]\nType=oneshot\nExecStart=/usr/bin/dnf5 makecache\n");
@@ -331,7 +335,7 @@ fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
         let backend = ("/usr/lib64/packagekit-backend/libpk_backend_zypp.so", "");
         let repository = (REPO, "[lab]\nenabled=1\ntype=rpm-md\nbaseurl=BASE/one\ngpgcheck=0\n");
         let mut files = vec![PACKAGEKIT, GLIBC, backend, repository];
-        // Older ones read no drop-in, and their packages have this file.
+        // Older libzypp versions read no drop-in files, and their packages ship this file.
         files.extend((system == System::Stable).then_some(("/etc/zypp/zypp.conf", "[main]\n")));
         let site = Site::new(system, &files);
         site.set_up("zypper");
@@ -340,11 +344,11 @@ fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
         assert!(site.client.path("/etc/zypp/services.d/more.service").exists(), "{system:?}: the package's own");
         zypper("modifyrepo --disable lab");
         zypper("addrepo dir:/srv/added added");
-        // Another zypper has taken the lock already.
+        // Simulate another zypper process that holds the lock.
         site.client.shell("echo 1 >/run/zypp.pid; systemctl stop packagekit; rm /run/zypp.pid");
         assert!(site.read("/etc/zypp/repos.d/added.repo").contains("dir:/srv/added"), "{system:?}");
         assert!(site.read(REPO).contains("enabled=0") && !site.read(REPO).contains("imirror"), "{}", site.read(REPO));
-        // An upgrade of libzypp takes the file away. An empty one would hide the distribution's in /usr.
+        // A libzypp upgrade removes this file. An empty replacement would hide the distribution's file in `/usr`.
         site.client.shell("zypper modifyrepo --enable lab; rm -f /etc/zypp/zypp.conf; systemctl start packagekit");
         assert!(!site.client.path("/etc/zypp/zypp.conf").exists());
     }
@@ -354,7 +358,8 @@ fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
 
 const ALPM: (&str, &str) = ("/etc/PackageKit/alpm.d/pacman.conf", "");
 
-/// At each start, though what systemd binds for a service is bound for all that its unit runs.
+/// The settings must be refreshed at each start, although systemd applies a service's bind mounts to every command of
+/// its unit.
 #[test]
 fn packagekit_uses_the_node_with_current_pacman_settings() {
     let settings =
@@ -388,7 +393,7 @@ fn pamac_uses_the_node_and_can_write_its_settings() {
     site.set_up("pacman");
     let refresh = || site.within("pamac-daemon", "/usr/bin/pacman -Syy");
     assert!(!site.goes_past("/one/lab.db", refresh));
-    // As pamac saves a setting, and as the program writes that chooses mirrors for it.
+    // Write the files as pamac and its mirror selection tool do.
     let other = format!("Server = {}\n", site.origin.url("/two"));
     site.within(
         "pamac-daemon",
@@ -398,7 +403,7 @@ fn pamac_uses_the_node_and_can_write_its_settings() {
     assert!(site.read("/etc/pacman.conf").contains("IgnorePkg"));
     site.client.shell("systemctl stop pamac-daemon");
     assert!(!site.goes_past("/two/lab.db", refresh));
-    // Only HTTPS would protect this one.
+    // Only HTTPS protects this repository, so it must bypass the cache.
     site.client.shell(&format!("systemctl stop pamac-daemon; sed -i s,http:,https:, {LIST}"));
     assert_eq!(site.within("pamac-daemon", &format!("grep ^Server {LIST}")), other.replace("http:", "https:"));
 }

@@ -1,6 +1,6 @@
-//! zypper, pacman and apk on a client that one line has set up: each run reads copies of their settings in which a node comes first.
-//! apk, which no other distribution packages, is played by a script that does what apk-tools does with its options, its cache and its exit status.
-//! `APK=PROGRAM` runs the same tests with a real one.
+//! Tests zypper, pacman and apk after client setup. Each run reads a copy of the settings in which a node comes first.
+//! Other distributions do not package apk, so a script imitates its options, cache and exit status. Set `APK=PROGRAM`
+//! to test a real apk.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -17,7 +17,7 @@ use crate::clients::{pacman_repository, rpm_repository, run};
 use crate::republished::Key;
 use crate::setup::{Machine, PACMAN, SilentNode, System};
 
-/// A repository over https, which signatures protect, and a node.
+/// A signed HTTPS repository and a node.
 struct Lab {
     tree: TempDir,
     origin: Origin,
@@ -46,7 +46,8 @@ impl Lab {
         Self { tree, origin, node, package, authority, system }
     }
 
-    /// A client with these files, BASE in them being the repository's URL, on which the line has set this package manager up; and what that said.
+    /// Creates a client with `files` and runs setup for `family`. Returns the client and the setup output. `BASE` in
+    /// `files` is replaced with the repository URL.
     fn client(&self, family: &str, files: &[(&str, &str)]) -> (Machine, String) {
         let tree = self.tree.path().to_str().unwrap();
         let mut files: Vec<_> = files
@@ -56,7 +57,7 @@ impl Lab {
         files.push(("/etc/ssl/certs/ca-certificates.crt", self.authority.pem().to_owned()));
         let machine = Machine::of(self.system, &files);
         if self.system == System::Today {
-            // The keys are there, which only this machine's own files show by themselves.
+            // Copy the keys, because only a client based on this machine's own files can already see them.
             run(Command::new("cp").args(["-r", "--parents", tree]).arg(machine.path("/")));
         }
         machine.sh("[ ! -e /usr/sbin/apk ] || chmod 755 /usr/sbin/apk; [ ! -d /etc/pacman.d/gnupg ] || chmod 700 /etc/pacman.d/gnupg");
@@ -65,7 +66,7 @@ impl Lab {
         (machine, said)
     }
 
-    /// How often clients have fetched the package from its server, and how often the node has.
+    /// Returns the numbers of package downloads from the origin made directly by clients and by the node.
     fn fetched(&self) -> (usize, usize) {
         let path = format!("/{}", self.package.strip_prefix(self.tree.path().join("repo")).unwrap().display());
         let by_node = |seen: &&Seen| seen.fields.contains_key("via");
@@ -79,7 +80,7 @@ impl Lab {
     }
 }
 
-/// A node that has the repository, and is gone at the first request for this package.
+/// Starts a fake node that serves the repository and dies at the first request for a package.
 fn dying_node(lab: &Lab, suffix: &'static str) -> SocketAddr {
     let (listener, repo) = (TcpListener::bind("127.0.0.1:0").unwrap(), lab.tree.path().join("repo"));
     let server = lab.origin.address().to_owned();
@@ -117,11 +118,11 @@ const ZYPPER_REPO: (&str, &str) = (
     "/etc/zypp/repos.d/lab.repo",
     "[lab]\nname=lab\nenabled=1\nautorefresh=1\nbaseurl=BASE\ngpgkey=file:TREE/key.asc\n",
 );
-/// zypper wants the C library installed.
+/// An empty `systemCheck` file stops zypper from requiring an installed C library.
 pub(super) const GLIBC: (&str, &str) = ("/etc/zypp/systemCheck", "");
 const ZYPPER: &str = "zypper --non-interactive --gpg-auto-import-keys --releasever=1";
 
-/// The list of packages is signed.
+/// Creates an RPM repository with signed metadata.
 fn signed_rpm_repository(tree: &Path) -> PathBuf {
     let (package, key) = (rpm_repository(tree), Key::new());
     let list = tree.join("repo/repodata/repomd.xml");
@@ -149,7 +150,7 @@ fn zypper_uses_the_node_and_falls_back_when_it_dies() {
             assert!(said.contains(&lab.digest()), "{said}");
         }
         assert_eq!(lab.fetched(), (0, 1), "twice by the node, which fetched it once");
-        // The same run has the package from its server. No transaction begins anew.
+        // zypper falls back to upstream within the same run, without restarting the transaction.
         ask_instead(&client, dying_node(&lab, ".rpm"));
         let said = zypper_downloads(&client, "");
         assert!(said.contains(&lab.digest()) && said.matches("Loading repository data").count() == 1, "{said}");
@@ -195,14 +196,14 @@ fn zypper_behaves_as_it_does_without_the_wrapper() {
         assert!(said.ends_with(&format!("status {status}\n")), "{line}: {said}");
     }
     assert_eq!(client.sh("find /etc/zypp -type f | sort | xargs sha256sum"), before);
-    // A user reads the same caches, and repositories are found by their own URL.
+    // Queries use the same caches, and a repository can still be selected by its upstream URL.
     client
         .sh(&format!("{ZYPPER} refresh; zypper --non-interactive search --repo {} imirror-hello", lab.origin.url("")));
-    // Commands that change repositories have the real files.
+    // Commands that modify repositories operate on the real files.
     client.sh("zypper modifyrepo --disable lab; grep -q enabled=0 /etc/zypp/repos.d/lab.repo");
 }
 
-/// Images are made so, and transactional-update has zypper change a snapshot of the system.
+/// Image builds and transactional-update run zypper with a different root directory.
 #[test]
 fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
     let lab = Lab::new(signed_rpm_repository);
@@ -224,7 +225,7 @@ fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
     assert_eq!(status, "104\n");
 }
 
-/// libzypp reads itself which proxy people have written by hand; that may be a node, and off.
+/// libzypp reads a manually configured proxy by itself. That proxy can be a node that is down.
 #[test]
 fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
     let lab = Lab::new(signed_rpm_repository);
@@ -236,14 +237,14 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
         lab.node.address()
     ));
     assert!(client.sh(&copied).starts_with("[lab]\nproxy=_none_\n"));
-    // A program that is asked for a URL passes the URL on.
+    // The URL resolver plugin returns a URL that it is given unchanged.
     let question = format!("RESOLVEURL\\nurl:{}\\nproxy:_none_\\n\\n", lab.origin.url(""));
     let resolve = "ZYPP_CONF=/tmp/zypp.conf /usr/lib/zypp/plugins/urlresolver/imirror | tr -d '\\0'";
     let answer = client.sh(&format!(": >/usr/local/lib/imirror/nodes; printf '{question}' | {resolve}"));
     assert_eq!(answer, format!("RESOLVEDURL\n\n{}?proxy=_none_", lab.origin.url("")));
 }
 
-/// zypper reads every file in the folder of services, and stops at one that is there twice.
+/// zypper reads every file in the services directory and aborts on a duplicate service.
 #[test]
 fn zypper_refreshes_its_services_as_before() {
     for system in System::BOTH {
@@ -265,8 +266,8 @@ fn zypper_refreshes_its_services_as_before() {
     }
 }
 
-/// Puts the package `more` into the repository to come. It adds a service and a repository when it is installed, as openSUSE's own package of
-/// repositories does.
+/// Adds the package `more` to the repository tree. Like openSUSE's repository package, it adds a service and a
+/// repository when installed.
 pub(super) fn package_that_adds_others(tree: &Path) -> PathBuf {
     const SPEC: &str = "Name: more\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\nAutoReq: no\n\
         %description\ntest\n%files\n%post -p <lua>\n\
@@ -305,7 +306,7 @@ fn zypper_refreshes_a_service_when_told_to() {
     client.sh(&format!("{ZYPPER} refresh -fs; test -e /etc/zypp/repos.d/more:oss.repo"));
 }
 
-/// libzypp takes whatever is at a URL that it does not know for a folder of packages, and is content with an empty one.
+/// libzypp treats an unrecognised URL as a plain directory of packages, and accepts an empty one.
 #[test]
 fn zypper_reports_a_missing_repository() {
     let lab = Lab::new(signed_rpm_repository);
@@ -323,7 +324,7 @@ const PACMAN_SETTINGS: (&str, &str) = (
 );
 const PACMAN_SERVER: (&str, &str) = ("/etc/pacman.d/mirrorlist", "Server = BASE\n");
 
-/// The database is signed, and the key in a keyring as pacman has it.
+/// Creates a repository with a signed database, and a pacman keyring that contains the key.
 fn signed_pacman_repository(tree: &Path) -> PathBuf {
     let (package, key) = (pacman_repository(tree), Key::new());
     let home = key.public().parent().unwrap().to_owned();
@@ -348,7 +349,7 @@ fn pacman_uses_the_node_and_falls_back_when_it_dies() {
         let lab = Lab::of(system, signed_pacman_repository);
         let (client, said) = pacman_client(&lab, PACMAN_SETTINGS);
         assert!(said.contains("pacman: cached by") && said.contains("from now on: lab"), "{said}");
-        // As helpers call it, and into another root.
+        // Call pacman as AUR helpers do, and with a different root directory.
         let by_helper = "cp /etc/pacman.conf /tmp/own.conf; rm -f /var/cache/pacman/pkg/*
         pacman --sync --refresh --config /tmp/own.conf --noconfirm --noprogressbar --downloadonly -- imirror-hello; sha256sum /var/cache/pacman/pkg/*";
         let elsewhere = "rm -f /var/cache/pacman/pkg/*; mkdir -p /mnt/var/lib/pacman
@@ -387,7 +388,7 @@ fn wrapper_leaves_pacman_input_and_output_unchanged() {
     assert!(url.starts_with(&lab.origin.url("/")), "{url}");
     assert_eq!(client.sh("pacman -Sy nosuch --noconfirm >/dev/null 2>&1 || echo status $?"), "status 1\n");
     assert_eq!(client.sh("pacman -Syu --config 2>&1 || echo status $?").lines().last(), Some("status 1"));
-    // A default folder counts beside another, too.
+    // The default hook directory still applies when it is listed together with another one.
     client.sh("mkdir -p /srv/hooks /etc/pacman.d/hooks
         sed -i '1a HookDir = /etc/pacman.d/hooks/\\nHookDir = /srv/hooks/' /etc/pacman.conf");
     let folders = "grep ^HookDir; echo";
@@ -407,7 +408,7 @@ fn private_urls_are_never_sent_to_a_node() {
     let shown = client.sh("pacman --imirror | grep '^#'");
     assert_eq!(shown.lines().count(), examples.lines().count(), "{shown}");
     for (line, example) in shown.lines().zip(examples.lines()) {
-        // No request has a blank in its URL.
+        // A URL that contains a space is never sent to a node.
         let is_for_node = example.strip_prefix("public ").is_some_and(|url| !url.contains(' '));
         assert_eq!(line.starts_with("#+"), is_for_node, "{line}");
     }
@@ -415,7 +416,8 @@ fn private_urls_are_never_sent_to_a_node() {
 
 // --- apk
 
-/// `update`, `add NAME…` and `del NAME`. What has an index under the digest of its URL in the cache is fetched; what is installed is not installed again.
+/// A fake apk that supports `update`, `add NAME…` and `del NAME`. It downloads from repositories whose index is cached
+/// under the digest of their URL, and skips installed packages.
 pub(super) const APK: &str = r#"#!/bin/sh
 case $1 in
   --version) echo 'apk-tools 2.14.9, compiled for x86_64.'; exit ;;
@@ -437,7 +439,8 @@ done
 exit $errors
 "#;
 
-/// Two packages without files and their index, signed, in the format of apk 2: archives without an end, one behind the other.
+/// A script that creates two empty packages and a signed index in the apk 2 format, which concatenates unterminated
+/// archives.
 const APK_REPOSITORY: &str = r#"
 openssl genrsa -out key 2048; openssl rsa -in key -pubout -out lab.rsa.pub
 part() { tar -b 1 --format=ustar -c "$@" | head -c -1024 | gzip; }
@@ -482,7 +485,7 @@ fn apk_finds_files_downloaded_through_the_node() {
     assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 1, "nothing but HTTPS would protect it");
     client.sh("apk del first; printf '# For all runs\\nallow-untrusted' >/etc/apk/config; apk add first");
     assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 2, "the same by apk 3's file of options");
-    // Programs that read its cache do not know ours.
+    // Programs that read apk's cache directly must work without the wrapper.
     let said = client.sh("/usr/sbin/apk search nosuch; ls /var/cache/apk");
     assert!(!said.contains("WARNING") && said.lines().count() == 1, "{said}");
 }
@@ -515,7 +518,7 @@ fn apk_keeps_its_exit_status_and_its_signals() {
     let lab = Lab::new(apk_repository);
     let (client, _) = apk_client(&lab);
     assert_eq!(client.sh("apk update >/dev/null; apk add nosuch other 2>/dev/null || echo status $?"), "status 2\n");
-    // It has begun when it has written its name.
+    // The fake apk writes its PID to show that it has started.
     client.sh(
         "printf '#!/bin/sh\\n[ \"$1\" = --print-arch ] || { echo $$ >/tmp/begun; exec sleep 60; }\\n' >/usr/sbin/apk
         apk update & while [ ! -s /tmp/begun ]; do :; done; kill $!; status=0; wait $! || status=$?
@@ -523,7 +526,7 @@ fn apk_keeps_its_exit_status_and_its_signals() {
     );
 }
 
-/// A node that takes connections and says nothing costs a run one wait, whatever there is to fetch.
+/// A node that accepts connections but never responds causes only one timeout per run, however many files are fetched.
 #[test]
 fn unresponsive_node_is_tried_once_per_run() {
     let lab = Lab::new(apk_repository);

@@ -1,4 +1,4 @@
-//! Tests of `other = "rfc9111"`: answers are stored and given out as by a shared HTTP cache. The origin counts.
+//! Tests `other = "rfc9111"`, which makes the node a shared HTTP cache. The assertions use the origin's request counts.
 
 use imirror_tests::content;
 use imirror_tests::http::{Answer, Connection, request};
@@ -7,7 +7,7 @@ use imirror_tests::origin::{Origin, Page, Trouble};
 
 const PAGE: &str = "/site/page.html";
 const FRESH: &str = "Cache-Control: max-age=600";
-/// It was fresh for a minute and is older than that.
+/// Headers of a response that is older than its one-minute freshness lifetime.
 const STALE: &str = "Cache-Control: max-age=60\r\nAge: 100";
 const RFC9111: &str = "[freshness]\nother = \"rfc9111\"\n";
 
@@ -39,14 +39,14 @@ fn age(answer: &Answer) -> u64 {
     answer.field("age").unwrap_or_else(|| panic!("{answer:?}")).parse().unwrap()
 }
 
-/// A test that waits in vain is ended by its runner.
+/// Waits until `done` returns true. The test runner's timeout ends an endless wait.
 fn wait_until(done: impl Fn() -> bool) {
     while !done() {
         std::thread::yield_now();
     }
 }
 
-/// Asks for a path so often; how often the origin was asked.
+/// Requests `path` `times` times and returns how many requests reached the origin.
 fn times_asked(origin: &Origin, node: &Node, path: &str, times: usize) -> usize {
     let before = origin.seen(path).len();
     for _ in 0..times {
@@ -69,7 +69,7 @@ fn fresh_response_is_not_requested_again() {
         assert!(again.field("cache-status").unwrap().starts_with("lab1; hit"), "{again:?}");
         assert!(age(&again) >= 7 && again.field("date").is_some(), "{again:?}");
     }
-    // Also after a restart.
+    // The response is still fresh after a restart.
     node.stop();
     node.run();
     assert_eq!(text(&node.get(&url)), "page");
@@ -77,7 +77,7 @@ fn fresh_response_is_not_requested_again() {
     let lookup = node.command(&["lookup", &url]).output().unwrap();
     let words = String::from_utf8(lookup.stdout).unwrap();
     assert!(words.contains("serve it from the cache without contacting upstream"), "{words}");
-    // An origin without a clock, which says only when it ends.
+    // An origin without a clock sends only an expiry date.
     origin.put("/expires", page("x", "Expires: Fri, 01 Jan 2100 00:00:00 GMT").without_validators());
     assert_eq!(times_asked(&origin, &node, "/expires", 3), 1);
 }
@@ -96,18 +96,17 @@ fn uncacheable_response_is_not_stored() {
         origin.put(&path, page("mine", line));
         assert_eq!(times_asked(&origin, &node, &path, 3), 3, "{line}");
     }
-    // Neither fresh nor to be validated.
+    // This response is never fresh and cannot be revalidated.
     origin.put("/useless.html", page("x", "Cache-Control: no-cache").without_validators());
     assert_eq!(times_asked(&origin, &node, "/useless.html", 3), 3);
-    // A client that forbids it.
+    // The client forbids storing the response.
     origin.put(PAGE, page("page", FRESH));
     for _ in 0..2 {
         node.get_with(&origin.url(PAGE), &["Cache-Control: no-store"]);
     }
     assert_eq!(origin.seen(PAGE).len(), 2);
     assert!(node.objects().is_empty());
-    // A cookie for everybody is stored without the cookie
-    // and without what else is for the one who asked, who gets it.
+    // A public response is stored without its cookie and private headers. Only the first client receives those.
     let control = "Cache-Control: public, max-age=600, private=\"X-Token\", no-cache=\"X-Once\"";
     let own = page("x", control).saying("Set-Cookie: a=b").saying("X-Token: 1").saying("X-Once: 1");
     origin.put("/public.html", own);
@@ -130,7 +129,7 @@ fn statuses_are_stored_with_their_headers() {
     for _ in 0..3 {
         let moved = node.get(&origin.url("/moved"));
         assert_eq!((moved.status, moved.field("location")), (301, Some("/elsewhere")));
-        // Neither ranges nor conditions are of what is no content.
+        // Ranges and preconditions do not apply to a cached error response.
         let since = "If-Modified-Since: Tue, 03 Jan 2023 03:04:05 GMT";
         let gone = node.get_with(&origin.url("/gone"), &["Range: bytes=0-1", since]);
         assert_eq!((gone.status, text(&gone)), (404, "gone"));
@@ -152,11 +151,11 @@ fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
     let seen = origin.seen(PAGE);
     assert!(seen[1].fields.contains_key("if-none-match") && seen[1].fields.contains_key("if-modified-since"));
     assert_eq!((origin.sent(PAGE), seen.len()), (4, 2));
-    // It is fresh from now on, with the new head.
+    // The response is now fresh and has the updated headers.
     let hit = node.get(&url);
     assert_eq!((hit.field("x-any"), origin.seen(PAGE).len()), (Some("2"), 2));
     assert!(age(&hit) < 100, "{hit:?}");
-    // Another version takes its place.
+    // A new version replaces the cached one.
     assert_eq!(node.get_with(&url, &["Cache-Control: no-cache"]).status, 200);
     origin.put(PAGE, page("another", FRESH));
     assert_eq!(text(&node.get_with(&url, &["Pragma: no-cache"])), "another");
@@ -178,7 +177,7 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
             assert!(origin.seen(&path).len() > before, "{control}");
         }
     }
-    // An answer to credentials is for nobody else, whether it may be fresh for all or not.
+    // A response to a request with credentials is never served to other clients, even if it is marked public.
     for (path, control, asked) in [("/a", "max-age=600", 1), ("/b", "public, max-age=600", 0)] {
         for fields in ["Authorization: Basic eDp5", "Cookie: u=bob"] {
             let url = origin.url(path);
@@ -217,14 +216,14 @@ fn variants_are_distinguished_and_bounded() {
         assert_eq!(text(&get("identity", language)), "plain");
     }
     assert_eq!(origin.seen(PAGE).len(), 2);
-    // One that varies by more: all are asked for anew.
+    // When `Vary` gains another header, all variants are fetched again.
     put("gallisch", "Vary: Accept-Encoding, Accept-Language");
     assert_eq!(text(&get("zstd", "fr")), "gallisch");
     put("Germanic", "Vary: Accept-Encoding, Accept-Language");
     assert_eq!(text(&get("gzip, br", "de")), "Germanic");
     assert_eq!((text(&get("zstd", "fr")), text(&get("gzip, br", "de"))), ("gallisch", "Germanic"));
     assert_eq!(origin.seen(PAGE).len(), 4);
-    // More variants than are kept: the oldest are asked for again, the newest are not.
+    // When the variant limit is exceeded, the oldest variants are evicted.
     put("many", "Vary: Accept-Encoding");
     for i in 0..20 {
         get(&format!("coding-{i}"), "de");
@@ -234,7 +233,7 @@ fn variants_are_distinguished_and_bounded() {
     assert_eq!(origin.seen(PAGE).len(), before);
     get("coding-0", "de");
     assert_eq!(origin.seen(PAGE).len(), before + 1);
-    // A coding that is not said to vary is not given to who cannot read it.
+    // Even without `Vary`, encoded content is not served to a client that does not accept the encoding.
     origin.put("/coded", page("\x1f", FRESH).saying("Content-Encoding: gzip"));
     node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
     node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
@@ -265,7 +264,7 @@ fn conditional_and_range_requests_are_served_from_the_cache() {
     let head = send(&node, "HEAD", &url, &["Range: bytes=0-1"]);
     assert_eq!((head.status, head.field("content-length"), head.field("etag")), (200, Some("300000"), Some(&*tag)));
     assert_eq!(origin.seen(PAGE).len(), 1);
-    // Of what is not stored a part is no reason to fetch the whole, but a range that is the whole is.
+    // On a miss, a range request fetches the whole file only if the range covers all of it.
     origin.put("/big", Page::new(body.clone()).saying(FRESH));
     let url = origin.url("/big");
     assert_eq!(node.get_with(&url, &["Range: bytes=5-9"]).body, body[5..10]);
@@ -320,7 +319,7 @@ fn unsafe_method_invalidates_the_cached_copy() {
         node.get_with(&origin.url(path), &["Accept-Language: de"]);
         assert_eq!(origin.seen(path).len() - before, asked, "{path}");
     }
-    // Failed requests change nothing, and neither do those that only read.
+    // Failed requests and safe methods do not invalidate the cached copy.
     origin.put("/kept", page("x", FRESH).with(Trouble::Status(409)));
     assert_eq!(send(&node, "PUT", &origin.url("/kept"), &["Content-Length: 3\r\n\r\nabc"]).status, 409);
     assert_eq!(send(&node, "OPTIONS", &origin.url("/kept"), &[]).status, 409);
@@ -408,7 +407,7 @@ fn stale_while_revalidate_revalidates_in_the_background() {
         origin.put(&path, Page::new(new.clone()).saying(FRESH));
         let stale = node.get(&url);
         assert!(stale.body == old && age(&stale) >= 100);
-        // The new version comes; nobody has waited for its head.
+        // The new version is downloaded in the background, without delaying any client.
         wait_until(|| node.get(&url).body == new);
         assert!(node.get(&url).body == new);
         assert_eq!(origin.seen(&path).len(), 2);
@@ -461,7 +460,7 @@ fn credentials_are_not_shared() {
     origin.put("/a", page("a", FRESH));
     assert_eq!((count("/a", &login), count("/a", &cookie)), (2, 2));
     assert!(node.objects().is_empty());
-    // An answer to a request without credentials may be for all, but not for clients that show others.
+    // A response to an anonymous request is shared, but not directly with clients that send credentials.
     assert_eq!((count("/a", &[]), count("/a", &cookie)), (1, 0));
     let before = origin.sent("/a");
     assert_eq!((count("/a", &login), origin.sent("/a")), (2, before), "it is asked whether it is theirs, too");
@@ -494,7 +493,7 @@ fn tool_specific_headers_do_not_prevent_caching() {
     }
     assert_eq!(origin.seen(PAGE).len(), 1);
     assert_eq!(origin.seen(PAGE)[0].fields["npm-command"], "install");
-    // `Vary` tells where they matter.
+    // If these headers affect the response, the origin lists them in `Vary`.
     let varying = |text: &str| origin.put(PAGE, page(text, FRESH).saying("Vary: Npm-Command"));
     varying("to install");
     assert_eq!(text(&node.get_with(&url, &["Npm-Command: install", "Cache-Control: no-cache"])), "to install");
@@ -555,7 +554,7 @@ fn clients_do_not_wait_for_an_unshareable_response() {
         let first = open(&node, &url);
         wait_until(|| !origin.seen(&path).is_empty());
         origin.put(&path, page("second", private));
-        // The first is still without its answer, and will be until these have theirs.
+        // The first request remains stalled until these requests have completed.
         for _ in 0..3 {
             assert_eq!(text(&node.get(&url)), "second");
         }
@@ -569,7 +568,7 @@ fn interrupted_download_resumes_with_the_original_request() {
     let (origin, mut node) = pair();
     let body = content(1, 30_000_000);
     let page = Page::new(body.clone()).saying(FRESH).saying("Vary: Accept-Language");
-    // Cut in the middle: the rest is asked for with the same fields.
+    // After an interruption, the rest is requested with the same headers.
     origin.put("/cut.iso", page.clone().with(Trouble::CutAt(3_000_000, 1)));
     let german = ["Accept-Language: de"];
     let answer = node.get_with(&origin.url("/cut.iso"), &german);
@@ -577,7 +576,7 @@ fn interrupted_download_resumes_with_the_original_request() {
     let seen = origin.seen("/cut.iso");
     assert_eq!((seen.len(), origin.sent("/cut.iso")), (2, body.len()));
     assert!(seen[1].fields.contains_key("if-range") && seen[1].fields["accept-language"] == "de", "{seen:?}");
-    // A stop of the node in the middle: the next request goes on where it ended, if it is the same version.
+    // After a restart, the next request resumes the download if the version is unchanged.
     for (path, same) in [("/stopped.iso", true), ("/changed.iso", false)] {
         origin.put(path, page.clone().with(Trouble::StallAt(20_000_000)));
         let mut client = Connection::open(&node.address());

@@ -1,5 +1,5 @@
-//! Signatures of what clients trust first: each generation has its own, and where a keyring is configured nothing is served that is not
-//! signed by one of its keys.
+//! Tests signatures of top-level metadata. Each generation has its own signature. If a keyring is configured, only
+//! metadata signed by one of its keys is served.
 
 use std::path::Path;
 use std::process::Command;
@@ -36,7 +36,7 @@ fn published(origin: &Origin, path: &str) -> Vec<u8> {
     origin.page(path).body.to_vec()
 }
 
-/// With another year than was signed.
+/// Changes the year in a signed text, which invalidates the signature.
 fn bent(mut signed: Vec<u8>) -> Vec<u8> {
     let at = signed.windows(4).position(|window| window == b"2025").unwrap();
     signed[at] = b'3';
@@ -74,7 +74,7 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
     assert_eq!(get(&node, &origin, IN_RELEASE).status, 200);
 }
 
-/// Debian 13 has `sqv` only, others have `gpgv`; neither may need more than the version of years ago understood.
+/// Debian 13 has only `sqv`, and other systems have `gpgv`. The node must use only options that old versions support.
 #[test]
 fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
@@ -96,7 +96,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
     for (day, program) in [(2, "gpgv"), (4, "sqv")] {
         install(program);
         assert!(doctor().starts_with("ok"), "{program}: {}", doctor());
-        // Lines that a signed text spells otherwise than the text that was signed.
+        // Include lines that clear-signing escapes or normalises.
         let text = format!("{}Description: a \t\n-----b\n- c\n\n", release(day));
         put(&origin, IN_RELEASE, day, key.clear_sign(&text));
         let good = get(&node, &origin, IN_RELEASE);
@@ -107,7 +107,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
         }
         std::fs::remove_file(tools.path().join(program)).unwrap();
     }
-    // One that is there and of no use.
+    // Install a verifier that always fails.
     std::os::unix::fs::symlink("/bin/false", tools.path().join("sqv")).unwrap();
     assert!(doctor().starts_with("FAIL"), "{}", doctor());
 }
@@ -115,14 +115,14 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
 #[test]
 fn one_known_key_of_several_is_enough() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
-    // Signatures are packets: one may follow another.
+    // Binary signatures are OpenPGP packets, so they can be concatenated.
     let both = |day: u8| [stranger.detached_binary(&release(day)), key.detached_binary(&release(day))].concat();
     let beside = format!("{RELEASE}.gpg");
     put(&origin, RELEASE, 1, release(1));
     put(&origin, &beside, 1, both(1));
     let node = node(&origin, &key.public());
     assert_eq!(get(&node, &origin, RELEASE).body, published(&origin, RELEASE));
-    // One that is wrong is not made good by another.
+    // A valid signature does not compensate for an invalid one.
     put(&origin, &beside, 2, [key.detached_binary(&release(1)), key.detached_binary(&release(2))].concat());
     put(&origin, RELEASE, 2, release(2));
     assert_eq!(get(&node, &origin, RELEASE).body, release(1).into_bytes());
@@ -151,7 +151,7 @@ fn metadata_is_verified_against_its_detached_signature() {
         put(&origin, path, 3, body(3));
         origin.remove(&beside);
         assert_eq!([path, &beside].map(|path| get(&node, &origin, path).body), first, "there is none");
-        // A stored signature is known to be good after a restart, too.
+        // A cached signature is still trusted after a restart.
         node.stop();
         node.run();
         origin.set_down(true);
@@ -236,7 +236,7 @@ fn missing_keyring_is_reported() {
     let answer = get(&node, &origin, IN_RELEASE);
     let text = String::from_utf8_lossy(&answer.body).into_owned();
     assert!(answer.status == 502 && text.contains("/nonexistent/keys.gpg"), "{text}");
-    // Of Alpine's signatures, which are of another kind, nobody here can say whether they are good.
+    // The node cannot verify Alpine's signatures, which use a different format.
     put(&origin, "/d/v3/main/x86_64/APKINDEX.tar.gz", 1, "x");
     assert_eq!(get(&node, &origin, "/d/v3/main/x86_64/APKINDEX.tar.gz").status, 502);
     let check = node.doctor();
@@ -253,7 +253,7 @@ fn partial_signature_is_not_served_to_other_clients() {
     let node = Node::start(&[origin.address()], "");
     let both = || [RELEASE, &beside].map(|path| get(&node, &origin, path).body);
     both();
-    // Nothing says how long it is.
+    // The signature is served without a `Content-Length`.
     put(&origin, RELEASE, 2, release(2));
     origin.put(&beside, Page::new(b"signature".to_vec()).with(Trouble::NoLength));
     assert_eq!(both(), [release(2).into_bytes(), b"signature".to_vec()], "what a client gets without the node");

@@ -1,4 +1,4 @@
-//! Several nodes as one mirror: real processes on loopback that know each other by seeds.
+//! Tests several nodes that act as one mirror. They are real processes on loopback that find each other through seeds.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -15,17 +15,17 @@ const REPOMD: &str = "/repodata/repomd.xml";
 const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 const NAMES: [&str; 4] = ["lab1", "lab2", "lab3", "lab4"];
 
-/// So many nodes of one site, each of which knows all the others.
+/// Starts a site of `nodes` nodes and waits until they all know each other.
 pub(crate) fn site(nodes: usize, origin: &Origin) -> Vec<Node> {
     site_with(nodes, origin, "")
 }
 
-/// The same, with more in their configuration.
+/// Like `site`, with the extra configuration `more`.
 pub(crate) fn site_with(nodes: usize, origin: &Origin, more: &str) -> Vec<Node> {
     joined(not_joined(nodes, &[origin.address()], more))
 }
 
-/// The same, that may fetch from all of these addresses.
+/// Like `site`, but the nodes are allowed to fetch from all of `origins`.
 pub(crate) fn site_at(nodes: usize, origins: &[&str]) -> Vec<Node> {
     joined(not_joined(nodes, origins, ""))
 }
@@ -36,7 +36,7 @@ fn joined(site: Vec<Node>) -> Vec<Node> {
     site
 }
 
-/// The same at addresses of their own, with more in the configuration of each.
+/// Like `site_at`, with explicit addresses and extra configuration for each node.
 pub(crate) fn site_on(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> String) -> Vec<Node> {
     joined(started(addresses, origins, more))
 }
@@ -55,7 +55,7 @@ fn started(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> S
     (0..addresses.len()).map(start).collect()
 }
 
-/// One of a site at these addresses, not started yet.
+/// Creates, but does not start, node number `place` of a site at `addresses`.
 pub(crate) fn member(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
     let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     Node::new(addresses[place], origins, more)
@@ -64,14 +64,14 @@ pub(crate) fn member(place: usize, addresses: &[SocketAddr], origins: &[&str], m
         .with_variable("IMIRROR_SITE_SEEDS", seeds.join(","))
 }
 
-/// How many nodes of its site a node knows to be alive, itself among them.
+/// Returns the number of live nodes that `node` knows, including itself.
 pub(crate) fn alive(node: &Node) -> usize {
     let status = node.status();
     let nodes = status["site"]["nodes"].as_array().unwrap();
     nodes.iter().filter(|node| node["state"] == "alive").count()
 }
 
-/// Waits until all others know that a node holds so many objects.
+/// Waits until all nodes know that node `holder` has `objects` objects.
 fn wait_until_known(site: &[Node], holder: usize, objects: u64) {
     for node in site {
         node.wait_for(|| {
@@ -86,7 +86,7 @@ fn traffic(node: &Node, name: &str) -> u64 {
     node.status()["traffic"][name].as_u64().unwrap()
 }
 
-/// Asks for a URL, and reads nothing yet.
+/// Sends a request for `url` without reading the response.
 pub(crate) fn open(node: &Node, url: &str) -> Connection {
     let mut connection = Connection::open(&node.address());
     let host = url.split('/').nth(2).unwrap();
@@ -108,7 +108,7 @@ fn nodes_with_one_token_find_each_other_and_again_after_a_kill() {
     let shown = site[0].command(&["nodes"]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap();
     assert!(NAMES[..3].iter().all(|name| shown.contains(name)), "{shown}");
-    // A leaving node says so: the others need not find out.
+    // A stopping node announces its departure, so its peers need no failure detection.
     site[1].stop();
     site[0].wait_for(|| alive(&site[0]) == 2);
 }
@@ -123,7 +123,7 @@ fn node_with_a_foreign_token_is_rejected() {
     stranger.run();
     site[0].wait_for_words("was rejected because");
     assert_eq!((alive(&site[0]), alive(&stranger)), (2, 1));
-    // It tries again and again, and is complained of once.
+    // The foreign node keeps retrying, but the rejection is logged only once.
     let refused = || {
         let metrics = imirror_tests::http::request(&site[0].address(), "GET", "/-/metrics", "lab1", &[]);
         let metrics = String::from_utf8(metrics.body).unwrap();
@@ -162,7 +162,7 @@ fn status_of(mut command: Command) -> i32 {
 fn package_cached_on_a_peer_causes_no_upstream_download() {
     let origin = Origin::start();
     let site = site(3, &origin);
-    // More than one group, and of no whole number of them.
+    // The size spans several verification groups and ends with a partial one.
     let body = content(1, 3_000_001);
     origin.put(RPM, Page::new(body.clone()));
     let url = origin.url(RPM);
@@ -178,7 +178,7 @@ fn package_cached_on_a_peer_causes_no_upstream_download() {
     assert_eq!((traffic(&site[1], "peer_hits"), traffic(&site[1], "bytes_from_peers")), (1, body.len() as u64));
     assert_eq!(traffic(&site[1], "bytes_from_upstream"), 0);
     site[0].wait_for(|| traffic(&site[0], "bytes_to_peers") >= body.len() as u64);
-    // Upstream is gone, and so is the first node: the site still has it.
+    // The site still serves the package when both upstream and the first node are down.
     origin.set_down(true);
     assert!(site[2].get(&url).body == body);
 }
@@ -213,7 +213,7 @@ fn another_node_takes_over_when_the_fetching_node_dies() {
     for client in &mut others {
         assert!(client.head().is_some() && client.read(2_000_000) == body[..2_000_000]);
     }
-    // First, for another node goes on at once.
+    // Fix the origin before the kill, because another node resumes the download immediately.
     origin.put(RPM, Page::new(body.clone()));
     site[0].kill();
     for client in &mut others {
@@ -260,7 +260,7 @@ fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
     origin.put(REPOMD, Page::new(b"<repomd>2</repomd>".to_vec()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     assert_eq!(site[1].get(&url).body, b"<repomd>2</repomd>");
     assert_eq!(site[0].get(&url).body, b"<repomd>2</repomd>");
-    // Without upstream the site answers with what it has.
+    // If upstream is down, the site serves its cached copy.
     origin.set_down(true);
     assert_eq!(site[0].get(&url).body, b"<repomd>2</repomd>");
 }
@@ -294,7 +294,7 @@ fn popular_object_is_replicated_without_an_upstream_request() {
 #[test]
 fn a_wrong_byte_of_a_peer_reaches_no_client() {
     let body = content(1, 3_000_000);
-    // In the head, in the list of hashes, in the first group and in a later one.
+    // Corrupt the header, the hash list, the first group and a later group.
     for at in [3, 600, 40_000, 2_000_000] {
         let origin = Origin::start();
         origin.put(RPM, Page::new(body.clone()));
@@ -314,7 +314,7 @@ fn a_wrong_byte_of_a_peer_reaches_no_client() {
         assert!(answer.complete && answer.body == body, "{at}");
         assert_eq!(origin.seen(RPM).len(), 1, "{at}: the rest came from upstream, in the same answer");
         site[0].wait_for_words("a peer violated the protocol: it sent object data that does not match the digest");
-        // The other learns by itself, or from the first; its client gets right bytes all the same.
+        // The other node's client also gets correct bytes, whether that node detects the fault itself or is notified.
         assert!(site[1].get(&url).body == body, "{at}");
     }
 }
@@ -330,7 +330,7 @@ fn together_two_nodes_hold_more_than_one() {
     all.iter().for_each(|name| origin.put(&path(name), Page::new(body(name))));
     let seed = free_port();
     let start = |address: SocketAddr, name: &str| {
-        // Objects in such demand would be copied again, also to where there is hardly room.
+        // Disable replication, which would copy popular objects even to a nearly full node.
         let mut node = Node::new(address, &[origin.address()], "[replication]\nenabled = false\n")
             .with_variable("IMIRROR_NAME", name)
             .with_variable("IMIRROR_SITE_TOKEN", TOKEN)
@@ -346,7 +346,7 @@ fn together_two_nodes_hold_more_than_one() {
         let said = site[place].command(&["lookup", "--json", &origin.url(&path(name))]).output().unwrap();
         !serde_json::from_slice::<serde_json::Value>(&said.stdout).unwrap()["stored"].is_null()
     };
-    // The objects that both have are in much greater demand than the single one, which by itself would make them worthier.
+    // Make the duplicated objects more popular than the unique one, so that popularity alone would keep them.
     for name in both {
         get(0, name);
         wait_until_known(&site, 0, 1 + both.iter().position(|it| *it == name).unwrap() as u64);
@@ -356,19 +356,19 @@ fn together_two_nodes_hold_more_than_one() {
     first.iter().for_each(|name| get(0, name));
     second.iter().for_each(|name| get(1, name));
     (0..2).for_each(|place| wait_until_known(&site, place, 5));
-    // There is room for five at each.
+    // Each node has space for five objects.
     for name in new {
         get(0, name);
         site[0].wait_for(|| has(0, name));
     }
     let held: Vec<&str> = all.iter().copied().filter(|name| has(0, name)).collect();
     assert_eq!(held, [&first[..], &new].concat(), "what only this one has stays");
-    // The second has the last copies now: ten in all, where one node has room for five.
+    // The second node now holds the last copies, so the site has ten objects although each node fits only five.
     origin.set_down(true);
     first.iter().chain(&new).for_each(|name| get(0, name));
     both.iter().chain(&second).for_each(|name| get(1, name));
     assert!(all.iter().all(|name| origin.sent(&path(name)) == SIZE));
-    // An object whose place only the sole copy of another could give is not kept, though it is the only copy but one.
+    // A second copy is not stored if that would evict the only copy of another object.
     get(1, "f1");
     assert!(!has(1, "f1"));
 }
@@ -392,7 +392,7 @@ fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     let known = head(RPM, &[&format!("If-None-Match: {tag}")]);
     assert_eq!(known.status, 304, "{known:?}");
     assert_eq!((origin.seen(RPM).len(), traffic(&site[1], "bytes_from_peers")), (1, 0));
-    // Whether metadata is still so, upstream has to say. When it can't, what was so has to do.
+    // Metadata is revalidated upstream. If upstream is down, the cached version is used.
     assert_eq!(head(REPOMD, &[]).status, 200);
     assert_eq!(origin.seen(REPOMD).last().unwrap().method, "HEAD");
     origin.set_down(true);
@@ -419,7 +419,7 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     origin.put(other, Page::new(content(2, 300_000)));
     let (url, another) = (origin.url(RPM), origin.url(other));
     for node in &site {
-        // So often that each keeps a copy of its own.
+        // Repeat the requests until each node keeps its own copy.
         node.wait_for(|| {
             assert!(node.get(&url).body == content(1, 300_000) && node.get(&another).body == content(2, 300_000));
             node.status()["cache"]["objects"] == 2
@@ -437,7 +437,7 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
         String::from_utf8_lossy(&said.stdout),
         "No node has cached this URL. To purge every URL with this prefix, add --repo.\n"
     );
-    // One that was away comes back with its copy, and is told before anybody takes it for the truth.
+    // A node that was down returns with its old copy, and must learn of the purge before that copy is served.
     origin.put(RPM, Page::new(content(3, 300_000)));
     site[2].run();
     site[1].wait_for(|| alive(&site[1]) == 3);
@@ -445,7 +445,7 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     site[2].wait_for(|| alive(&site[2]) == 3);
     assert!(site[2].get(&url).body == content(3, 300_000));
     assert_eq!(origin.sent(RPM), 600_000, "fetched anew, once");
-    // All below a folder, wherever it is.
+    // Purge everything under a directory, on all nodes.
     let folder = origin.url("/Packages");
     let nodes = purge(&site[1], &["--repo", &folder]);
     assert_eq!((&nodes["nodes"], &nodes["unanswered"]), (&3.into(), &serde_json::json!([])));
@@ -466,7 +466,7 @@ fn file_removed_upstream_is_removed_from_every_node() {
     site.iter().for_each(|node| node.wait_for_objects(1));
     site[2].kill();
     site[0].wait_for(|| alive(&site[0]) == 2);
-    // A server that fails says nothing about what there is.
+    // A server error does not mean that the file was removed.
     origin.put(REPOMD, Page::new(Vec::new()).with_status(503));
     assert_eq!(site[0].get(&url).body, b"<repomd>1</repomd>");
     assert!(site[..2].iter().all(|node| node.status()["cache"]["objects"] == 1));
@@ -475,7 +475,7 @@ fn file_removed_upstream_is_removed_from_every_node() {
     site[..2].iter().for_each(|node| node.wait_for_objects(0));
     site[2].run();
     site[2].wait_for_objects(0);
-    // Nobody has it to fall back on.
+    // No node has a stale copy left to serve.
     origin.set_down(true);
     assert!(site.iter().all(|node| node.get(&url).status >= 500));
 }
@@ -507,7 +507,7 @@ fn object_cached_during_a_drain_is_handed_over_too() {
     let drained = drain.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&drained.stdout).into_owned();
     assert!(drained.status.success() && said.contains("3 handed over"), "each counts once: {said}");
-    // New objects go to others before it stops.
+    // Objects cached during the drain are handed over before the node stops.
     assert!(site[0].get(&origin.url(&path(3))).body == body(3));
     site[1].wait_for(|| handed(4));
     site[0].stop();

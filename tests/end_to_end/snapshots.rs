@@ -1,4 +1,4 @@
-//! From one generation of a repository to the next: what a client has of the one fits together, however mirrors change meanwhile.
+//! Tests that a client gets a consistent generation of a repository while the mirrors change.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use super::clients::run;
 use super::repositories::{LIST, RELEASE, date, pool, publish, update};
 use super::site::site_with;
 
-/// A client that asks for all on one connection, as apt does.
+/// A client that sends all requests on one connection, as apt does.
 struct Client(Connection);
 
 impl Client {
@@ -28,7 +28,7 @@ impl Client {
         self.0.answer(false).expect("an answer")
     }
 
-    /// The digest of the list that the root names, and the day on which the root was made.
+    /// Fetches the top-level metadata. Returns the index digest that it lists and the day of its publication.
     fn root(&mut self, origin: &Origin) -> (String, u8) {
         let answer = self.get(origin, RELEASE);
         assert_eq!(answer.status, 200);
@@ -38,7 +38,7 @@ impl Client {
         (list.split_whitespace().next().unwrap().to_owned(), day)
     }
 
-    /// The digest of a package that the list names.
+    /// Fetches the package index and returns the package digest that it lists.
     fn list(&mut self, origin: &Origin, digest: &str) -> String {
         let list = self.get(origin, LIST).body;
         assert_eq!(sha256(&list), digest, "the list is of another generation than the root");
@@ -89,7 +89,7 @@ fn response_for_one_client_is_not_a_fast_path_for_another() {
     publish(&origin, 2, &[("hello", &second)]);
     let (digest, _) = quick.root(&origin);
     quick.list(&origin, &digest);
-    // Each asks so often that an answer would be remembered.
+    // Repeat the requests often enough for a response to enter the fast path.
     for _ in 0..3 {
         assert!(plain(&mut slow) == first && plain(&mut quick) == second);
     }
@@ -108,7 +108,7 @@ fn incomplete_generation_is_not_served() {
     let (old, _) = client.root(&origin);
     client.list(&origin, &old);
 
-    // The root is new, its list has not come yet.
+    // Publish new top-level metadata before its package index.
     let list = node.get(&origin.url(LIST)).body;
     publish(&origin, 2, &[("hello", &second)]);
     origin.put(LIST, Page::new(list));
@@ -134,7 +134,8 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     let mut client = Client::of(&node);
     let (old, _) = client.root(&origin);
     client.list(&origin, &old);
-    // The disk stalls while it is written down what is known: whoever opens a pipe to write waits for a reader.
+    // Simulate a disk that stalls while the catalogue is written: opening a FIFO for writing blocks until there is a
+    // reader.
     let pipe = node.dir().join("cache/catalogue/roots.log");
     std::fs::remove_file(&pipe).unwrap();
     run(Command::new("mkfifo").arg(&pipe));
@@ -151,7 +152,7 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     node.wait_for(|| client_of_second(&node, &origin, &second));
 }
 
-/// Does a client that comes now get the second generation, and all of it?
+/// Returns whether a new client gets the complete second generation.
 fn client_of_second(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
     let mut client = Client::of(node);
     let (digest, day) = client.root(origin);
@@ -172,7 +173,7 @@ fn client_is_tracked_on_the_generation_that_it_revalidated() {
         slow.0.send(&format!("{request}{field}\r\n\r\n"));
         slow.0.answer(true).expect("an answer").status
     };
-    // It asks again, and is told that there is nothing new; when there is, it only looks.
+    // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
     assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", date(1))), 304);
     publish(&origin, 2, &[("hello", &second)]);
     assert!(client_of_second(&node, &origin, &second));
@@ -190,9 +191,9 @@ fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
     publish(&origin, 2, &[("hello", &second)]);
     update(&site[0], &origin);
     let [root, list] = [RELEASE, LIST].map(|path| site[0].get(&origin.url(path)).body);
-    // Upstream goes on to the next, under the same name.
+    // Upstream replaces the package index at the same path.
     origin.put(LIST, Page::new(vec![b'x'; list.len()]));
-    // The one node asks upstream again and again; the other hears from it what upstream has, as soon as it wants to know.
+    // The first node keeps revalidating upstream, and the second node gets the result from it on demand.
     site[1].wait_for(|| {
         site[0].get_with(&origin.url(RELEASE), &["Cache-Control: no-cache"]);
         site[1].get(&origin.url(RELEASE)).body == root
@@ -220,8 +221,8 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
     }
 }
 
-/// Clients of two nodes, each of which uses two mirrors, while the repository is published anew all the time: root first, then the
-/// package and at last the list, on one mirror after the other.
+/// Clients of two nodes each use two mirrors while the repository is continuously republished. One mirror at a time
+/// updates the top-level metadata, then the package, and finally the index.
 #[test]
 fn no_client_ever_sees_two_generations_mixed() {
     const DAYS: u8 = 28;
@@ -234,7 +235,7 @@ fn no_client_ever_sees_two_generations_mixed() {
     let more = format!("[repos.lab]\nupstreams = [{}]\n", bases.join(", "));
     let allow = [origins[0].address(), origins[1].address()];
     let nodes = [Node::start(&allow, &more), Node::start(&allow, &more)];
-    // A client's first visit while no mirror is whole cannot be helped.
+    // Start with consistent mirrors, because the node needs one complete generation to fall back on.
     for node in &nodes {
         let mut client = Client::of(node);
         let (digest, _) = client.root(&origins[0]);
@@ -265,7 +266,7 @@ fn no_client_ever_sees_two_generations_mixed() {
                 publish(origin, day, &[("hello", &body(day))]);
                 let new = origin.page(LIST);
                 origin.put(LIST, list);
-                // Until some client has come by and seen the new root without its list.
+                // Wait until a client has requested the new top-level metadata while its index is still missing.
                 let asked = || origins.iter().map(|origin| origin.seen(RELEASE).len()).sum::<usize>();
                 let before = asked();
                 nodes[0].wait_for(|| asked() > before);
@@ -294,7 +295,7 @@ fn a_mirror_that_lags_hides_no_newer_generation_of_another() {
     assert_eq!((day, client.list(&lagging, &digest)), (3, sha256(&body(3))));
 }
 
-/// Publishes a generation with a list in each of these components.
+/// Publishes a generation with a package index for each of the given components.
 fn publish_lists(origin: &Origin, day: u8, lists: &[(&str, Trouble)]) {
     let mut release = format!("Suite: stable\nDate: {} UTC\nSHA256:\n", date(day));
     let modified = format!("{} GMT", date(day));
@@ -328,7 +329,7 @@ fn slow_parts_of_a_generation_are_requested_concurrently() {
     publish(2, Trouble::Mute);
     std::thread::scope(|scope| {
         scope.spawn(|| get(RELEASE));
-        // None of them has answered when the last is asked for.
+        // All indexes are requested before any of the responses has arrived.
         node.wait_for(|| lists.iter().all(|path| origin.seen(path).len() == 2));
         origin.release();
     });
@@ -385,11 +386,11 @@ fn unused_index_is_no_longer_fetched_and_delays_nothing() {
     }
     let fetched = origin.seen(&list_of("extra")).len();
     assert!(fetched < 6, "{fetched} times");
-    // As with upstream itself a client gets the new root at once.
+    // The client gets the new top-level metadata immediately, as it would from upstream.
     publish(10, Trouble::Mute);
     update(&["main"]);
     assert_eq!(origin.seen(&list_of("extra")).len(), fetched);
-    // The next client gets it.
+    // A client that requests the unused index again still gets it.
     publish(11, Trouble::None);
     update(&["main", "extra"]);
 }

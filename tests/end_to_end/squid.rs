@@ -1,5 +1,5 @@
-//! Beside a real Squid, as `deploy/squid/` says: nodes as its parents and siblings, its helper programs, its configuration kept up
-//! to date. In each arrangement a node ends, and clients go on.
+//! Tests the setups in `deploy/squid/` with a real Squid: nodes as parents and siblings, helper programs, and
+//! configuration updates. Clients must keep working when a node stops.
 
 mod front;
 
@@ -20,10 +20,10 @@ use imirror_tests::squid::Squid;
 use crate::repositories::{pool, publish, update};
 use crate::site::site_on;
 
-/// Settings of a Squid that stores packages in memory.
+/// Squid settings that cache packages in memory.
 const STORES: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
 
-/// Lines of `deploy/squid/`, with other words in place of some.
+/// Reads a file from `deploy/squid/` and applies the replacements in `instead`.
 pub(crate) fn deployed(name: &str, instead: &[(&str, &str)]) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid");
     let text = std::fs::read_to_string(folder.join(name)).unwrap();
@@ -33,7 +33,7 @@ pub(crate) fn deployed(name: &str, instead: &[(&str, &str)]) -> String {
     })
 }
 
-/// Addresses on loopback that are not that of clients: 127.0.0.2 and so on, each with a free port.
+/// Returns loopback addresses from 127.0.0.2 upwards, which clients do not use, each with a free port.
 pub(crate) fn addresses(count: u8) -> Vec<SocketAddr> {
     let free = |last: u8| TcpListener::bind(SocketAddr::from(([127, 0, 0, last], 0))).unwrap().local_addr().unwrap();
     (2..2 + count).map(free).collect()
@@ -43,7 +43,7 @@ fn site(count: u8, origin: &Origin) -> Vec<Node> {
     site_on(&addresses(count), &[origin.address()], |_| String::new())
 }
 
-/// The lines that a node has for Squid.
+/// Returns the output of `imirror squid-config`.
 pub(crate) fn snippet(node: &Node, arguments: &[&str]) -> String {
     let printed = node.command(&[&["squid-config"], arguments].concat()).output().unwrap();
     assert!(printed.status.success(), "{printed:?}");
@@ -65,7 +65,7 @@ pub(crate) fn right(answer: &Answer, body: &[u8]) {
     assert!(answer.complete && answer.body == body);
 }
 
-/// Fetches a package once; says whom Squid asked (`CARP/127.0.0.2`).
+/// Fetches a package and returns the route that Squid logged, such as `CARP/127.0.0.2`.
 pub(crate) fn fetched(squid: &Squid, origin: &Origin, number: u32) -> String {
     let body = put(origin, number);
     let url = origin.url(&package(number));
@@ -73,7 +73,7 @@ pub(crate) fn fetched(squid: &Squid, origin: &Origin, number: u32) -> String {
     squid.logged(&url, 1)[8].clone()
 }
 
-/// Fetches one package after the other until Squid asks somebody for whom this holds.
+/// Fetches new packages until Squid uses a route that matches `wanted`.
 fn until_fetched(squid: &Squid, origin: &Origin, from: u32, wanted: impl Fn(&str) -> bool) {
     let next = Cell::new(from);
     squid.wait_for("another way", || {
@@ -95,7 +95,7 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
         assert!(squid.logged(&url, 2)[3].starts_with("TCP_MISS/"), "Squid itself keeps nothing");
     }
     assert_eq!(origin.sent(".deb"), 16 * 50_000, "once over the uplink");
-    // A page that is no package manager's does not go to the nodes.
+    // Content that is not part of a repository bypasses the nodes.
     origin.put("/index.html", Page::new(b"hello".to_vec()));
     right(&squid.get(&origin.url("/index.html")), b"hello");
     assert_eq!(squid.logged(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
@@ -140,7 +140,7 @@ fn packages_can_be_selected_by_host() {
     assert_eq!(squid.logged(&one.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
 }
 
-/// A helper program with its pipes.
+/// A Squid helper process with piped input and output.
 struct Prefetcher(Child);
 
 impl Prefetcher {
@@ -150,7 +150,7 @@ impl Prefetcher {
         Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
     }
 
-    /// Returns the answers to all of these lines together, and the time they take.
+    /// Sends all `lines` at once and returns the responses and the elapsed time.
     fn answers(&mut self, lines: Vec<u8>) -> (String, Duration) {
         let count = lines.iter().filter(|byte| **byte == b'\n').count();
         let (mut input, output) = (self.0.stdin.take().unwrap(), self.0.stdout.as_mut().unwrap());
@@ -239,7 +239,7 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     }
 }
 
-/// A helper learns at once that its node has ended; the first line may be quicker.
+/// Waits until the Squid helper notices that its node has stopped. The first request can arrive before it does.
 fn node_is_forgotten(helper: &mut Prefetcher, url: &str) {
     while helper.answer(url) != "ERR\n" {}
 }
@@ -259,7 +259,7 @@ fn packages_are_rewritten_to_the_node_while_it_is_up() {
     squid.configure(&rewriting);
     squid.run();
     let body = content(1, 100_000);
-    // An unquoted answer would lose its escapes.
+    // Squid would decode the escapes in an unquoted helper response.
     let escaped = "/pool/libstdc%2b%2b_1_amd64.deb";
     origin.put(escaped, Page::new(body.clone()));
     for times in 1..3 {
@@ -322,7 +322,7 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
     }
 }
 
-/// Squid's usual way to limit the connections of a machine.
+/// Squid settings that limit each client machine to two connections.
 const TWO_CONNECTIONS: &str = "acl many maxconn 2\nhttp_access deny many\n";
 
 #[test]
@@ -375,7 +375,7 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     for origin in [&one, &two] {
         publish(origin, 1, &[("hello", &hello), ("other", &other)]);
     }
-    // Another repository with another content of that name.
+    // A different repository has different content under the same name.
     let foreign = content(3, 300_000);
     publish(&three, 1, &[("hello", &foreign)]);
     let origins = [&one, &two, &three];
@@ -405,7 +405,7 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     assert_eq!(two.sent("other_1_amd64.deb"), other.len(), "each under its own URL");
 }
 
-/// Ends with the test.
+/// A child process that is stopped when the test ends.
 struct Watching(Child);
 
 impl Drop for Watching {
@@ -433,7 +433,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     let peers = || std::fs::read_to_string(&file).unwrap_or_default().matches("\ncache_peer 127.0.0.").count();
     squid.wait_for("two nodes", || peers() == 2);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), snippet(&site[0], &[]), "as it is printed");
-    // The Squid that was to be told did not run yet.
+    // The first reload fails, because Squid is not running yet.
     squid.wait_for("a complaint", || std::fs::read_to_string(&log).unwrap().contains("failed"));
     squid.run();
     let asked: BTreeSet<String> = (0..16).map(|i| fetched(&squid, &origin, i)).collect();
@@ -446,7 +446,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     let asked: BTreeSet<String> = (20..36).map(|i| fetched(&squid, &origin, i)).collect();
     assert_eq!(asked, BTreeSet::from(["CARP/127.0.0.2".to_owned()]));
 
-    // The node that is asked ends: what it said last stays, and Squid finds its way.
+    // When the queried node dies, the file keeps its last content and Squid still finds a route.
     let before = std::fs::read_to_string(&file).unwrap();
     site[0].kill();
     squid.wait_for("a complaint", || std::fs::read_to_string(&log).unwrap().contains("was left unchanged"));
@@ -458,7 +458,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     squid.wait_for("both again", || peers() == 2);
 }
 
-/// Squid understands the settings that have no test of their own.
+/// Covers the configuration files that have no test of their own.
 #[test]
 fn squid_accepts_all_shipped_configuration_files() {
     for name in

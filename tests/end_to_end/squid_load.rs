@@ -1,5 +1,5 @@
-//! Measures a Squid's relief: processor time, bytes and requests for the same downloads in each arrangement. Figures are
-//! printed and not asserted, but for what cannot differ: how much passes through Squid and over the uplink.
+//! Measures Squid's CPU time, bytes and requests for the same downloads in each setup. Only the deterministic values
+//! are asserted: the bytes that pass through Squid and over the uplink.
 
 use imirror_tests::content;
 use imirror_tests::http::{Answer, Connection};
@@ -12,12 +12,12 @@ use crate::squid::{addresses, deployed, snippet};
 
 const PACKAGES: u64 = 20;
 const BYTES: usize = 2_000_000;
-/// Each fetches all packages, one after the other.
+/// The number of clients. Each downloads all packages sequentially.
 const CLIENTS: usize = 8;
 
 struct Figures {
     cpu_seconds: f64,
-    /// Bytes that it sent to clients, heads and all.
+    /// The bytes that Squid sent to clients, including headers.
     sent: u64,
     requests: usize,
     uplink: usize,
@@ -28,7 +28,7 @@ fn path(number: u64) -> String {
     format!("/pool/p{number}_1_amd64.deb")
 }
 
-/// Through Squid; a redirect is followed as clients do, past it.
+/// Downloads a package through Squid. A redirect is followed directly, bypassing Squid.
 fn download(squid: &mut Connection, origin: &Origin, number: u64) {
     let (url, host) = (origin.url(&path(number)), origin.address());
     squid.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
@@ -58,7 +58,7 @@ fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Figures {
         }
     });
     let wanted = CLIENTS * usize::try_from(PACKAGES).unwrap();
-    // The look whether it runs has a line, too.
+    // Skip the log line of the readiness check.
     let log = || -> Vec<String> {
         squid.file("access.log").lines().filter(|line| line.contains(" GET ")).map(ToOwned::to_owned).collect()
     };
@@ -75,7 +75,7 @@ fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Figures {
     figures
 }
 
-/// Bytes of all files in a folder.
+/// Returns the total size of the files in `folder`.
 fn stored(folder: &std::path::Path) -> u64 {
     let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
     files
@@ -128,7 +128,7 @@ fn node_reduces_the_load_on_squid() {
     let redirected = measure(&lines, &origin, &mut squid);
     tell("redirected to the nodes", &redirected);
     assert_eq!(redirected.stored, 0);
-    // A node that does not answer the helper program in time, on a busy machine, is passed by: that goes through Squid and not twice.
+    // On a busy machine, the Squid helper can time out and bypass a node. Squid then fetches that package itself.
     let fetched: u64 = site.iter().map(|node| node.status()["traffic"]["bytes_from_upstream"].as_u64().unwrap()).sum();
     assert!(fetched <= all as u64 && fetched > 0, "{fetched} by the nodes");
     assert!(

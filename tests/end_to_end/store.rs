@@ -1,4 +1,4 @@
-//! The store under kills and damage: nothing corrupt ever reaches a client.
+//! Tests that no corrupt content reaches a client after the node is killed or its cache is damaged.
 
 use imirror_tests::content;
 use imirror_tests::http::Connection;
@@ -38,7 +38,7 @@ fn damage_under_a_stopped_or_running_node_is_healed() {
         node.run();
         check(&node);
     }
-    // From the store, no download is about to replace a file.
+    // Restart, so that responses come from the disk and no pending download can replace a file.
     node.stop();
     node.run();
     check(&node);
@@ -98,7 +98,7 @@ fn fifty_kills_at_random_points_leave_nothing_corrupt() {
             connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address()));
             connections.push((i, connection));
         }
-        // The kill comes when some client has read so much of its answer.
+        // Kill the node after one client has read part of its response.
         let (i, connection) = &mut connections[0];
         let (status, _) = connection.head().unwrap();
         let part = connection.read(next(bodies[*i].len()));

@@ -1,4 +1,4 @@
-//! Checks of the source beyond the compiler's: layers, names in the documents, words that do not belong here.
+//! Source checks that the compiler does not make: module layering, names in the documents, and forbidden words.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::process::Command;
 use imirror::server::setup;
 use imirror_tests::node::program;
 
-/// Findings, a line each.
+/// The problems found, one per line.
 #[derive(Default)]
 struct Findings(Vec<String>);
 
@@ -31,7 +31,7 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
 }
 
-/// Files below a folder of the repository with their texts, under their paths from its root.
+/// Returns the text of the matching files under `folder`, keyed by their path from the repository root.
 fn files(folder: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut folders = vec![root().join(folder)];
@@ -45,7 +45,7 @@ fn files(folder: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, S
             if path.is_dir() {
                 folders.push(path);
             } else if is_wanted(&path) {
-                // A file that is no text has no names in it.
+                // Treat binary files as empty.
                 let text = std::fs::read_to_string(&path).unwrap_or_default();
                 found.insert(path.strip_prefix(root()).unwrap().to_owned(), text);
             }
@@ -59,11 +59,11 @@ fn rust(folder: &str) -> BTreeMap<PathBuf, String> {
     files(folder, |path| path.extension().is_some_and(|extension| extension == "rs"))
 }
 
-/// The lines of a file that are no comments and no tests, with their numbers.
+/// Returns the numbered lines of a file, excluding comments and tests.
 fn code<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     let only_tests =
         path.file_name().unwrap() == "tests.rs" || path.components().any(|part| part.as_os_str() == "tests");
-    // Tests are the last of a file; others may use what they make up.
+    // Test code is at the end of a file. It can include fixtures that other modules use.
     let are_tests = |rest: &str| rest.lines().next().is_some_and(|line| line.ends_with("mod tests {"));
     let mark = "#[cfg(test)]\n";
     let end =
@@ -73,7 +73,7 @@ fn code<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)
     numbered.filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
 
-/// Returns the texts between back ticks.
+/// Returns the spans of `text` that are enclosed in backticks.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
@@ -82,7 +82,7 @@ fn is_name(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
 }
 
-/// Is `word` in the text, and no part of another?
+/// Returns whether `text` contains `word` as a whole word.
 fn has_word(text: &str, word: &str) -> bool {
     let is_part = |c: char| c.is_alphanumeric() || c == '_';
     text.match_indices(word)
@@ -103,7 +103,7 @@ fn a_module_imports_only_modules_to_its_left() {
     for (path, text) in rust("node/src") {
         let layer = path.iter().nth(2).unwrap().to_str().unwrap().trim_end_matches(".rs");
         let Some(own) = place(layer) else { continue };
-        // Tests are held to it, too.
+        // The layering rule also applies to tests.
         for (i, line) in text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")) {
             for rest in line.split("crate::").skip(1) {
                 let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
@@ -131,7 +131,8 @@ fn every_file_is_part_of_the_program() {
             if roots.iter().any(|root| inside == Path::new(root)) {
                 continue;
             }
-            // `a/b.rs` and `a/b/mod.rs` are declared by `a.rs`, `a/mod.rs`, or at the top by a root.
+            // `a/b.rs` and `a/b/mod.rs` are declared in `a.rs` or `a/mod.rs`. Top-level modules are declared in a crate
+            // root.
             let module = if inside.ends_with("mod.rs") { inside.parent().unwrap() } else { inside };
             let (above, name) = (module.parent().unwrap(), module.file_stem().unwrap().to_str().unwrap());
             let declared_by: Vec<PathBuf> = match above.as_os_str().is_empty() {
@@ -159,21 +160,21 @@ fn items_named_in_the_architecture_document_exist() {
     for name in quoted(&text) {
         let name = name.trim();
         if name.ends_with(".rs") {
-            // With its folder, or without.
+            // A file can be named with or without its directory.
             let there = files.keys().any(|path| path.ends_with(name));
             findings.add(there, || format!("there is no file `{name}`"));
         } else if name.ends_with('/') && is_name(name.trim_end_matches('/')) {
             let there = root().join(source).join(name).is_dir() || root().join(name).is_dir();
             findings.add(there, || format!("there is no folder `{name}`"));
         } else if name.contains("::") {
-            // Modules, then what is in the last of them.
+            // The path consists of modules, optionally followed by an item in the last module.
             let segments: Vec<&str> = name.split("::").collect();
             let modules: PathBuf =
                 segments.iter().take_while(|segment| is_name(segment)).take(segments.len() - 1).collect();
             let candidates = [modules.with_extension("rs"), modules.join("mod.rs")].map(|path| source.join(path));
             let module = candidates.iter().find_map(|path| files.get(path));
             let item = segments.get(modules.iter().count()).copied().unwrap_or_default();
-            // An item of a module may be in the files of its folder and be named by it.
+            // A re-exported item counts too, so it is enough that the module mentions the name.
             let there = module.is_some_and(|text| item.is_empty() || has_word(text, item));
             findings.add(there, || format!("there is no `{name}`"));
         }
@@ -188,7 +189,8 @@ fn items_named_in_the_architecture_document_exist() {
 
 #[test]
 fn the_text_names_no_registry_and_no_machine() {
-    // In two parts, so that this file does not name them itself. Registries of images are names that clients have in their settings.
+    // The names are split so that this file does not match itself. Container registries are allowed, because client
+    // settings name them.
     let registries = [
         ("crates", ".io"),
         ("pypi", ".org"),
@@ -212,7 +214,7 @@ fn the_text_names_no_registry_and_no_machine() {
     findings.none();
 }
 
-/// The number of a rule means nothing to whoever has only this repository: a comment gives the reason itself.
+/// A rule number means nothing to a reader who has only this repository, so a comment must state the reason.
 #[test]
 fn comments_contain_no_rule_numbers() {
     let is_number = |word: &str| {
@@ -251,7 +253,7 @@ fn production_code_has_no_explicit_panics() {
     findings.none();
 }
 
-/// The documents for people who run it, under their paths from the root.
+/// Returns the operator documentation, keyed by path from the repository root.
 fn documents() -> BTreeMap<PathBuf, String> {
     let mut documents = files("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
     documents.extend(files("deploy", |path| path.file_name().is_some_and(|name| name == "README.md")));
@@ -259,7 +261,7 @@ fn documents() -> BTreeMap<PathBuf, String> {
     documents
 }
 
-/// The blocks of a document between ``` of a kind.
+/// Returns the fenced code blocks in `text` whose language is `kind`.
 fn blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
     text.split(&format!("```{kind}\n")).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
@@ -279,7 +281,7 @@ fn documented_commands_and_examples_are_valid() {
             let help = Command::new(program()).args([verb, "--help"]).output().unwrap();
             findings.add(help.status.success(), || format!("{path}: there is no `imirror {verb}`"));
             let mut help = String::from_utf8(help.stdout).unwrap();
-            // Flags may be those of a verb below the verb.
+            // The flags can belong to a nested subcommand.
             if let Some(below) = command.split_whitespace().nth(1).filter(|word| is_name(word)) {
                 let more = Command::new(program()).args([verb, below, "--help"]).output().unwrap();
                 help.push_str(&String::from_utf8(more.stdout).unwrap());
@@ -315,7 +317,7 @@ fn documented_commands_and_examples_are_valid() {
             }
         }
     }
-    // The lines for each family in the documents are those of the program.
+    // The documented settings for each family must match the binary's output.
     let clients = read("docs/clients.md");
     let rows = clients.lines().skip_while(|line| !line.starts_with("| family")).skip(2);
     let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();

@@ -1,4 +1,4 @@
-//! `imirror top` as a person has it: in a terminal, beside a node that comes and goes.
+//! Tests `imirror top` in a terminal while a node starts and stops.
 
 use imirror_tests::content;
 use imirror_tests::node::{Node, free_port};
@@ -15,7 +15,7 @@ fn top_updates_live_and_restores_the_terminal() {
     for words in ["lab1", "Saved today", "Traffic by source, the last hour", "[Nodes 1]", "alive", "q quit"] {
         top.wait_for(words);
     }
-    // News of the node appears without a key.
+    // The display updates without a key press.
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 3_000_000)));
     for _ in 0..4 {
         assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);
@@ -33,15 +33,15 @@ fn top_updates_live_and_restores_the_terminal() {
     top.wait_for("too small");
     top.resize(80, 24);
     top.wait_for("[Popular 1]");
-    // It stays when the node goes, and goes on when it comes.
+    // `top` keeps running when the node stops, and reconnects when the node returns.
     node.stop();
     top.wait_for("NO RESPONSE");
     top.wait_for("no node is running on this machine");
-    // Known values stay.
+    // The last known values remain on screen.
     top.wait_for("vlc");
     node.run();
     top.wait_for("live");
-    // Into the background and back.
+    // Suspend with Ctrl-Z and resume.
     top.press("\u{1a}");
     top.wait_until_stopped();
     assert!(!top.is_raw());
@@ -72,7 +72,7 @@ fn top_waits_for_a_node_and_can_run_without_colours() {
     top.wait_for("NO RESPONSE");
     node.run();
     top.wait_for("[Nodes 1]");
-    // Ctrl-C is a key here.
+    // In raw mode, Ctrl-C arrives as a key press instead of a signal.
     top.press("\u{3}");
     assert_eq!(top.ended(), Some(0));
     assert!(!top.sent().contains("38;5;") && !top.sent().contains("48;5;"), "{:?}", top.sent());

@@ -1,4 +1,5 @@
-//! All at once: a disk that goes away, a damaged index, an unusable environment and a power cut, each at another node of a site.
+//! Tests simultaneous faults on different nodes of a site: a lost disk, a damaged index, an unusable environment and a
+//! power cut.
 
 use imirror_tests::content;
 use imirror_tests::namespace::Namespace;

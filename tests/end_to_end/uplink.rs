@@ -1,4 +1,4 @@
-//! The way out: https upstreams, redirects, and a real Squid as the parent proxy.
+//! Tests upstream connections: HTTPS, redirects, and a real Squid as the parent proxy.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -21,21 +21,21 @@ const DEB: &str = "/pool/a_1.0_amd64.deb";
 const ADDRESS: &str = "127.0.0.1";
 const YEARS: (i32, i32) = (2000, 2100);
 
-/// A file with the certificates that a node is to trust.
+/// Writes the certificates of `authorities` to a temporary CA bundle.
 fn bundle(authorities: &[&Authority]) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), authorities.iter().map(|authority| authority.pem()).collect::<String>()).unwrap();
     file
 }
 
-/// A node that trusts what is in a file, and nobody else.
+/// Starts a node that trusts only the certificates in `file`.
 fn trusting(file: &std::path::Path, allow: &[&str], more: &str) -> Node {
     let mut node = Node::new(free_port(), allow, more).with_variable("SSL_CERT_FILE", file.to_str().unwrap());
     node.run();
     node
 }
 
-/// The body of an answer that says that something cannot be had.
+/// Asserts that the response has the error `status` and returns its body.
 fn failure(answer: Answer, status: u16) -> String {
     let text = String::from_utf8(answer.body).unwrap();
     assert_eq!(answer.status, status, "{text}");
@@ -80,7 +80,7 @@ fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_store
         origin.put(DEB, Page::new(content(1, 10_000)));
         let node = trusting(file.path(), &[origin.address()], "");
         let path = format!("/HTTPS///{}{DEB}", origin.address());
-        // The second time it is remembered, and not said less clearly.
+        // The second request gets the remembered failure, with the same explanation.
         for _ in 0..2 {
             let text = failure(request(&node.address(), "GET", &path, &node.address(), &[]), 502);
             assert!(text.contains(origin.address()) && text.contains(what) && text.contains(advice), "{text}");
@@ -113,7 +113,7 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     plain.put(DEB, Page::new(body.clone()));
     secure.put(DEB, Page::new(body.clone()));
     assert_eq!(node.get(&plain.url(DEB)).body, body);
-    // Clients are served while certificates are still being looked for.
+    // The node starts serving before it has loaded the certificates, so wait for the warning.
     node.wait_for_words("no trusted CA certificates");
     let said = [node.log(), failure(node.get(&secure.url(DEB)), 502)];
     for text in &said {
@@ -165,7 +165,8 @@ fn redirect_to_a_forbidden_address_is_passed_to_the_client() {
     assert!(inner.seen(DEB).is_empty() && node.objects().is_empty());
 }
 
-/// A name server on loopback: each name has the address 127.0.0.1, if it says anything at all. How often it has been asked.
+/// Starts a DNS server on loopback that resolves every name to 127.0.0.1, or never responds if `answers` is false.
+/// Returns its query counter.
 fn name_server(ip: [u8; 4], answers: bool) -> Arc<AtomicUsize> {
     let socket = UdpSocket::bind(SocketAddr::from((ip, 53))).unwrap();
     let asked = Arc::new(AtomicUsize::new(0));
@@ -174,7 +175,8 @@ fn name_server(ip: [u8; 4], answers: bool) -> Arc<AtomicUsize> {
         let mut query = [0; 512];
         while let Ok((len, from)) = socket.recv_from(&mut query) {
             count.fetch_add(1, Ordering::SeqCst);
-            // Twelve bytes of header, then the question: a name that ends with a zero, its type and class (RFC 1035, 4.1).
+            // A 12-byte header precedes the question, which is a zero-terminated name, a type and a class (RFC 1035,
+            // section 4.1).
             let name = query[12..len].iter().position(|byte| *byte == 0).unwrap();
             let question = &query[12..12 + name + 5];
             let is_ipv4 = question[name + 1..name + 3] == [0, 1];
@@ -203,7 +205,7 @@ fn unresponsive_first_name_server_only_causes_a_delay() {
         node.run();
         origin.put(DEB, Page::new(content(1, 10_000)));
         let port = origin.address().rsplit_once(':').unwrap().1;
-        // Each name is looked up anew.
+        // Each name needs its own DNS lookup.
         for name in ["one", "two"] {
             let answer = node.get(&format!("http://{name}.example.org:{port}{DEB}"));
             assert_eq!(answer.status, 200, "{}", String::from_utf8_lossy(&answer.body));
@@ -235,14 +237,14 @@ fn node_authenticates_to_a_parent_squid() {
     assert!(!plain.seen(DEB)[0].fields.contains_key("proxy-authorization"));
     assert!(!secure.seen(DEB)[0].fields["via"].contains("squid"), "nobody but the two ends reads https");
     squid.wait_for_log(&format!("GET {} lab", plain.url(DEB)));
-    // The tunnel ends with the node.
+    // Stopping the node closes the tunnel, which makes Squid log it.
     node.stop();
     squid.wait_for_log(&format!("CONNECT {} lab", secure.address()));
     node.run();
     assert!(!node.log().contains("s@cret") && !node.log().contains("s%40cret"));
 
     squid.stop();
-    // Stored files are served, others are refused, and the message names the one who has to mend it.
+    // Cached files are still served. Other requests fail with a message that says who has to fix the problem.
     assert!(node.get(&plain.url(DEB)).body == body);
     for url in [plain.url("/b_1_all.deb"), secure.url("/b_1_all.deb")] {
         let text = failure(node.get(&url), 502);
@@ -331,7 +333,7 @@ fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     secure.put(&path, Page::new(Vec::new()).with(Trouble::MovedTo(plain.url(&path))));
     let file = bundle(&[&authority]);
     let node = trusting(file.path(), &[secure.address(), plain.address()], "");
-    // Nobody has said yet what it has to be.
+    // No digest is known for this file yet.
     let answer = request(&node.address(), "GET", &format!("/HTTPS///{}{path}", secure.address()), "any", &[]);
     assert_eq!((answer.status, answer.field("location")), (302, Some(plain.url(&path).as_str())));
     let base = format!("baseurl=http://{}/HTTPS///{}", node.address(), secure.address());
@@ -343,7 +345,7 @@ fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     assert_eq!(plain.sent(".rpm"), package.len(), "the second client gets it from the node");
 }
 
-/// A link to a server on which an answer takes 800 ms.
+/// Starts a relay to `server` with a round-trip time of 800 ms.
 fn by_satellite(server: &str) -> String {
     fn carry(mut from: TcpStream, mut to: TcpStream) {
         let mut packet = [0; 64 * 1024];
@@ -378,7 +380,7 @@ fn an_index_is_updated_by_https_over_a_slow_link() {
     let get = |node: &Node| node.get(&format!("https://{link}{INDEX}"));
     origin.put(INDEX, Page::new(b"Suite: stable\nDate: Tue, 01 Dec 2026 10:00:00 UTC\n".to_vec()));
     assert_eq!(get(&node).status, 200);
-    // From now on it has no connection.
+    // Restart the node so that it has no open upstream connection.
     node.stop();
     node.run();
     let newer = b"Suite: stable\nDate: Wed, 02 Dec 2026 10:00:00 UTC\n";

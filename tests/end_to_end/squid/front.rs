@@ -1,5 +1,5 @@
-//! Nodes where clients look for their central proxy (`[central_proxy]`): packages come from the site, everything else from that proxy as if
-//! there were no node. With a real Squid, and with one that does what the test says.
+//! Tests nodes that listen in place of a central proxy (`[central_proxy]`). Packages come from the site, and all other
+//! requests are forwarded unchanged. The tests use a real Squid and a scripted proxy.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -16,14 +16,14 @@ use rustix::net::{AddressFamily, SocketType};
 
 use super::{package, put, right, snippet};
 
-/// A node in front of the proxy at this address, and where its clients go.
+/// Starts a node in front of the proxy at `central`. Also returns the address to which clients connect.
 fn front(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {
     let listen = free_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{more}");
     (Node::start(&[origin.address()], &section), listen)
 }
 
-/// A connection from one of this machine's many addresses.
+/// Connects to `to` from the local address `address`.
 fn from(address: [u8; 4], to: SocketAddr) -> TcpStream {
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
     rustix::net::bind(&socket, &SocketAddr::from((address, 0))).unwrap();
@@ -42,7 +42,7 @@ fn get(connection: &mut Connection, url: &str, fields: &str) -> Answer {
     connection.answer(false).expect("an answer")
 }
 
-/// A Squid that knows anna, with the lines that the node prints for it.
+/// Creates a Squid with the user `anna` and the configuration that the node generates.
 fn squid(node: &Node, port: u16) -> Squid {
     let squid = Squid::new();
     let helper = squid.dir().join("passwords");
@@ -82,7 +82,7 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
         );
         for _ in 0..2 {
             right(&get(&mut client, &origin.url("/news"), LOGIN), b"news");
-            // Clients that know no password get packages all the same.
+            // Clients without a password still get packages.
             right(&get(&mut client, &origin.url(&package(1)), ""), &body);
             let upload = "abc".repeat(1_000_000);
             client.send(&format!(
@@ -123,7 +123,7 @@ fn packages_can_require_a_login_that_squid_checks_once() {
     assert_eq!(origin.sent(".deb"), body.len(), "for a verdict nothing is fetched");
 }
 
-/// A central proxy of which the test decides what it says.
+/// A fake central proxy whose responses the test controls.
 struct Central(TcpListener);
 
 impl Central {
@@ -135,7 +135,8 @@ impl Central {
         self.0.local_addr().unwrap().to_string()
     }
 
-    /// The next connection, for which client it is, and what that has sent: as many bytes as these are.
+    /// Accepts the next connection and checks that it starts with `sent`. Returns the stream and the client for which
+    /// it was opened.
     fn accept(&self, sent: &str) -> (TcpStream, String) {
         let (mut stream, _) = self.0.accept().unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -150,7 +151,7 @@ impl Central {
     }
 }
 
-/// Reads exactly this.
+/// Asserts that the next bytes on `stream` are `text`.
 fn expect(stream: &mut TcpStream, text: &str) {
     let mut read = vec![0; text.len()];
     let outcome = stream.read_exact(&mut read);
@@ -234,13 +235,13 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
     let ask = |url: &str| get(&mut Connection::over(from(CLIENT, listen)), url, "");
     std::thread::scope(|scope| {
         let asked = scope.spawn(|| ask("http://example.org/"));
-        // It closes the connection without a word, as Squid does with a node that it does not know.
+        // Close the connection without a response, as Squid does for an unknown node.
         drop(central.0.accept().unwrap());
         let answer = asked.join().unwrap();
         let text = String::from_utf8_lossy(&answer.body);
         assert!(answer.status == 502 && text.contains("squid-config --kind front"), "{answer:?} {text}");
     });
-    // It hangs, and the client gives up: it learns that.
+    // The proxy hangs and the client disconnects. The node must pass the disconnection on.
     let client = from(CLIENT, listen);
     (&client).write_all(b"GET http://example.org/ HTTP/1.1\r\n\r\n").unwrap();
     let (mut squid, _) = central.accept("GET http://example.org/ HTTP/1.1\r\n\r\n");
@@ -315,7 +316,7 @@ fn clients_that_disconnect_halfway_do_no_harm() {
     drop(client);
     assert_eq!(squid.read(&mut [0]).unwrap_or(0), 0, "the central proxy learns it");
 
-    // The node fetches the rest of a package for whoever wants it next.
+    // The node finishes an abandoned download for the next client.
     let body = content(2, 3_000_000);
     origin.put(&package(2), Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
     let mut client = Connection::over(from(CLIENT, listen));
