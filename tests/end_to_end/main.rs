@@ -50,6 +50,7 @@ mod shared_digest;
 mod signatures;
 mod site;
 mod snapshots;
+mod soak;
 mod squid;
 mod squid_load;
 mod store;

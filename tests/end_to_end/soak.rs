@@ -1,0 +1,549 @@
+//! A short soak test: three nodes with small caches serve concurrent clients while faults overlap.
+//!
+//! A seed fixes the content, the requests and the faults. The run consists of rounds. In a round, faults begin and end
+//! after given numbers of client sessions, never after a time. No request or download carries over into the next
+//! round, so a fault can only excuse a failure in its own round. Thread timing still differs between runs.
+//!
+//! `IMIRROR_SOAK=SEED` selects another seed, and `IMIRROR_SOAK=SEED,ROUNDS` also selects another length.
+
+use std::fs::File;
+use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::{Mutex, RwLock, mpsc};
+
+use imirror_tests::http::{Answer, Connection};
+use imirror_tests::namespace::Namespace;
+use imirror_tests::node::{Node, flip_byte, free_port};
+use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::{content, sha256};
+
+use super::site::{alive, member};
+
+const NODES: usize = 3;
+const MIRRORS: usize = 2;
+const CLIENTS: usize = 6;
+const DEFAULT_SEED: u64 = 1;
+const DEFAULT_ROUNDS: usize = 8;
+const SESSIONS_PER_ROUND: usize = 24;
+const PACKAGES_PER_SESSION: usize = 4;
+
+/// The first generation has this many packages. Together they are larger than a node's cache.
+const BASE_PACKAGES: usize = 24;
+const PACKAGES_PER_GENERATION: usize = 2;
+const CACHE_SIZE: &str = "2MiB";
+
+const RELEASE: &str = "/d/dists/stable/InRelease";
+
+#[test]
+fn overlapping_faults_cause_no_wrong_bytes_and_no_unexcused_failures() {
+    let setting = std::env::var("IMIRROR_SOAK").unwrap_or_default();
+    let mut numbers = setting.split_terminator(',').map(|word| word.parse::<u64>().expect("SEED or SEED,ROUNDS"));
+    let seed = numbers.next().unwrap_or(DEFAULT_SEED);
+    let rounds = numbers.next().map_or(DEFAULT_ROUNDS, |rounds| rounds as usize);
+
+    let mut random = Random(seed);
+    let internet = Internet::start(&mut random);
+    let mut site = Site::start(&internet);
+    site.update_all(&internet);
+    let (mut requests, mut excused) = (0, 0);
+    for number in 0..rounds {
+        let round = Round::plan(number, &mut random);
+        let outcomes = round.play(&mut site, &internet, &mut random);
+        site.settle();
+        let (harmless, violations): (Vec<_>, Vec<_>) = (outcomes.iter())
+            .filter(|outcome| outcome.verdict != Verdict::Correct)
+            .partition(|outcome| round.faults.iter().any(|fault| fault.excuses(outcome)));
+        assert!(violations.is_empty(), "seed {seed}, round {number}, {:?}: {violations:#?}", round.faults);
+        requests += outcomes.len();
+        excused += harmless.len();
+    }
+    site.update_all(&internet);
+    for node in &site.nodes {
+        assert!(!node.log().contains("panicked"), "seed {seed}: a task panicked");
+    }
+    println!("seed {seed}: {requests} requests in {rounds} rounds, {excused} excused failures");
+    assert!(excused * 2 < requests, "most requests must succeed, or the run proves nothing");
+}
+
+/// A SplitMix64 generator.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
+    }
+}
+
+/// A fault of the node or mirror with the given index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    /// The node is killed, and restarted when the fault ends.
+    Kill(usize),
+    /// The node is killed, and a bit flips in some of its objects. A running node needs up to a second to notice that
+    /// an open file has changed, so flipping bits under it would make the verdict depend on time.
+    FlipBits(usize),
+    FullDisk(usize),
+    /// Packages are purged from the whole site through this node.
+    Purge(usize),
+    /// The mirror cuts the next transfer of each file in the middle.
+    Cut(usize),
+    /// The mirror responds with 503.
+    Busy(usize),
+    /// Packages from the mirror arrive with a flipped bit and unchanged validators. This affects only the base
+    /// packages, because a node cannot detect damage until it has read the package's checksum.
+    Damage(usize),
+}
+
+impl Fault {
+    /// Returns whether this fault explains an outcome that is not correct. Faults of other nodes, faults of the disk and
+    /// purges explain nothing.
+    fn excuses(self, outcome: &Outcome) -> bool {
+        let has_failed = matches!(outcome.verdict, Verdict::Failed | Verdict::Interrupted);
+        match self {
+            Self::Kill(node) | Self::FlipBits(node) => node == outcome.node && has_failed,
+            Self::Cut(mirror) | Self::Busy(mirror) => mirror == outcome.mirror && has_failed,
+            Self::Damage(_) if !outcome.is_base_package => false,
+            // The client gets no worse than it would get from its mirror directly.
+            Self::Damage(mirror) if mirror == outcome.mirror => outcome.verdict != Verdict::WrongBytes,
+            // Clients of all mirrors share one download, and its checksum is only known at its end. The node then
+            // interrupts the responses, but a range from the middle has already been sent.
+            Self::Damage(_) => matches!(outcome.verdict, Verdict::Interrupted | Verdict::DamagedRange),
+            Self::FullDisk(_) | Self::Purge(_) => false,
+        }
+    }
+}
+
+enum Step {
+    Session(Session),
+    Publish,
+    Begin(Fault),
+    End(Fault),
+}
+
+struct Round {
+    faults: Vec<Fault>,
+    steps: Vec<Step>,
+}
+
+impl Round {
+    /// Plans a round with a fault of a mirror, a full disk, a purge and, in every other round, a killed node. The
+    /// kinds rotate, so that four rounds contain every kind.
+    fn plan(number: usize, random: &mut Random) -> Self {
+        let victim = random.below(NODES);
+        let mut faults = vec![
+            [Fault::Cut, Fault::Busy, Fault::Damage][number % 3](random.below(MIRRORS)),
+            Fault::FullDisk(random.below(NODES)),
+            Fault::Purge((victim + 1) % NODES),
+        ];
+        if number % 2 == 1 {
+            faults.push([Fault::Kill, Fault::FlipBits][number / 2 % 2](victim));
+        }
+        let mut steps: Vec<Step> = (0..SESSIONS_PER_ROUND).map(|_| Step::Session(Session::plan(random))).collect();
+        for _ in 0..2 {
+            steps.insert(random.below(steps.len()), Step::Publish);
+        }
+        // Every fault begins in the first half of the round and ends in the second half, so all of them overlap.
+        let mut second_half = steps.split_off(steps.len() / 2);
+        for fault in &faults {
+            steps.insert(random.below(steps.len()), Step::Begin(*fault));
+            second_half.insert(random.below(second_half.len()), Step::End(*fault));
+        }
+        steps.append(&mut second_half);
+        Self { faults, steps }
+    }
+
+    /// Runs the steps in order. A session starts as soon as a client is idle, and continues during the next steps.
+    fn play(&self, site: &mut Site, internet: &Internet, random: &mut Random) -> Vec<Outcome> {
+        let addresses = site.addresses.clone();
+        let (sender, receiver) = mpsc::sync_channel::<&Session>(0);
+        let receiver = Mutex::new(receiver);
+        let next_session = || receiver.lock().unwrap().recv().ok();
+        let client = || -> Vec<Outcome> {
+            std::iter::from_fn(next_session).flat_map(|session| session.run(&addresses, internet)).collect()
+        };
+        std::thread::scope(|scope| {
+            let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
+            for step in &self.steps {
+                match *step {
+                    Step::Session(ref session) => sender.send(session).unwrap(),
+                    Step::Publish => internet.publish(PACKAGES_PER_GENERATION, random),
+                    Step::Begin(Fault::Kill(node)) => site.nodes[node].kill(),
+                    Step::Begin(Fault::FlipBits(node)) => site.kill_and_flip_bits(node),
+                    Step::End(Fault::Kill(node) | Fault::FlipBits(node)) => site.nodes[node].run(),
+                    Step::Begin(Fault::FullDisk(node)) => site.fill_disk(node),
+                    Step::End(Fault::FullDisk(node)) => std::fs::remove_file(site.filler(node)).unwrap(),
+                    Step::Begin(Fault::Purge(node)) | Step::End(Fault::Purge(node)) => {
+                        site.purge(node, internet, random);
+                    }
+                    Step::Begin(fault @ (Fault::Cut(mirror) | Fault::Busy(mirror) | Fault::Damage(mirror))) => {
+                        internet.set_fault(mirror, Some(fault));
+                    }
+                    Step::End(Fault::Cut(mirror) | Fault::Busy(mirror) | Fault::Damage(mirror)) => {
+                        internet.set_fault(mirror, None);
+                    }
+                }
+            }
+            drop(sender);
+            clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
+        })
+    }
+}
+
+struct Site {
+    nodes: Vec<Node>,
+    addresses: Vec<SocketAddr>,
+}
+
+impl Site {
+    /// Starts the nodes, each with its cache on a small file system of its own.
+    fn start(internet: &Internet) -> Self {
+        let addresses: Vec<_> = (0..NODES).map(|_| free_port()).collect();
+        let mirrors: Vec<_> = internet.mirrors.iter().map(Origin::address).collect();
+        let start = |index| {
+            let node = member(index, &addresses, &mirrors, "")
+                .with_variable("IMIRROR_CACHE_SIZE", CACHE_SIZE)
+                .with_variable("IMIRROR_MEMORY_SIZE", "256KiB");
+            let namespace = Namespace::new();
+            namespace.mount_memory(&node.dir().join("cache"), "size=32m");
+            let mut node = node.inside(namespace);
+            node.run();
+            node
+        };
+        let site = Self { nodes: (0..NODES).map(start).collect(), addresses };
+        site.settle();
+        site
+    }
+
+    /// Waits until all nodes see each other, and detaches the downloads that are still running.
+    ///
+    /// A download whose clients have hung up can linger for half a minute, with bytes from a mirror that was faulty. A
+    /// purge ensures that no request of the next round joins it.
+    fn settle(&self) {
+        for node in &self.nodes {
+            node.wait_for(|| alive(node) == NODES);
+            for download in node.status()["flights"].as_array().unwrap() {
+                node.command(&["purge", download["url"].as_str().unwrap()]).output().unwrap();
+            }
+        }
+    }
+
+    /// Waits until every node serves the newest generation of every mirror, and has read its package index.
+    fn update_all(&self, internet: &Internet) {
+        let repository = internet.repository.read().unwrap();
+        let newest = repository.generations.last().unwrap();
+        for node in &self.nodes {
+            for mirror in &internet.mirrors {
+                for file in [&newest.release, &newest.index] {
+                    let get = || node.get_with(&mirror.url(&file.path), &["Cache-Control: max-age=0"]);
+                    node.wait_for(|| get().body == *file.page.body);
+                }
+            }
+            node.wait_for(|| {
+                let status = node.status();
+                (0..MIRRORS).all(|mirror| status["repos"][mirror]["roots"][0]["packages"] == newest.packages)
+            });
+        }
+    }
+
+    fn kill_and_flip_bits(&mut self, node: usize) {
+        self.nodes[node].kill();
+        for object in self.nodes[node].objects().iter().step_by(2) {
+            // A kill can leave an empty file behind.
+            if let len @ 1.. = object.metadata().unwrap().len() {
+                flip_byte(object, len / 2);
+            }
+        }
+    }
+
+    fn filler(&self, node: usize) -> PathBuf {
+        self.nodes[node].namespace().path(&self.nodes[node].dir().join("cache/filler"))
+    }
+
+    fn fill_disk(&self, node: usize) {
+        let error = std::io::copy(&mut std::io::repeat(0), &mut File::create(self.filler(node)).unwrap()).unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
+    }
+
+    fn purge(&self, node: usize, internet: &Internet, random: &mut Random) {
+        let repository = internet.repository.read().unwrap();
+        let package = &repository.packages[Session::choose(random.below(1 << 16), repository.packages.len())];
+        let url = internet.mirrors[random.below(MIRRORS)].url(&package.path);
+        // The exit status is not checked: the package may not be cached, and a peer may be down.
+        self.nodes[node].command(&["purge", &url]).output().unwrap();
+    }
+}
+
+#[derive(Clone)]
+struct Published {
+    path: String,
+    page: Page,
+    /// The body as it arrives during `Fault::Damage`. Only base packages have one.
+    damaged: Option<std::sync::Arc<Vec<u8>>>,
+}
+
+#[derive(Clone)]
+struct Generation {
+    release: Published,
+    index: Published,
+    /// The index lists this many packages, counted from the first one that was published.
+    packages: usize,
+}
+
+/// A deb repository that only grows. Its indexes are fetched by hash, so every generation stays valid for ever.
+#[derive(Default)]
+struct Repository {
+    packages: Vec<Published>,
+    index: String,
+    generations: Vec<Generation>,
+    mirror_faults: [Option<Fault>; MIRRORS],
+}
+
+/// The repository and the mirrors that serve it.
+struct Internet {
+    repository: RwLock<Repository>,
+    mirrors: [Origin; MIRRORS],
+}
+
+impl Internet {
+    fn start(random: &mut Random) -> Self {
+        let internet = Self { repository: RwLock::default(), mirrors: std::array::from_fn(|_| Origin::start()) };
+        internet.publish(BASE_PACKAGES, random);
+        internet
+    }
+
+    /// Publishes a generation with `count` more packages on all mirrors.
+    fn publish(&self, count: usize, random: &mut Random) {
+        let mut repository = self.repository.write().unwrap();
+        let minute = repository.generations.len();
+        let date = format!("Sat, 01 Nov 2025 {:02}:{:02}:00", minute / 60, minute % 60);
+        let file =
+            |path, body| Published { path, page: Page::new(body).modified(&format!("{date} GMT")), damaged: None };
+        for _ in 0..count {
+            let number = repository.packages.len();
+            // Small packages are served from memory, and large ones span several 64 KiB groups.
+            let len = 1000 + random.below([10_000, 100_000, 600_000][number % 3]);
+            let body = content(random.below(usize::MAX) as u64, len);
+            let name = format!("pool/p{number}_1_amd64.deb");
+            repository.index += &format!(
+                "Package: p{number}\nVersion: 1\nArchitecture: amd64\nFilename: {name}\nSize: {len}\nSHA256: {}\n\n",
+                sha256(&body)
+            );
+            let damaged = (number < BASE_PACKAGES).then(|| {
+                let mut damaged = body.clone();
+                damaged[len / 2] ^= 1;
+                damaged.into()
+            });
+            repository.packages.push(Published { damaged, ..file(format!("/d/{name}"), body) });
+        }
+        let index = repository.index.clone().into_bytes();
+        let (digest, len) = (sha256(&index), index.len());
+        let release = format!(
+            "Suite: stable\nDate: {date} UTC\nAcquire-By-Hash: yes\nSHA256:\n {digest} {len} main/binary-amd64/Packages\n"
+        );
+        let generation = Generation {
+            release: file(RELEASE.into(), release.into_bytes()),
+            index: file(format!("/d/dists/stable/main/binary-amd64/by-hash/SHA256/{digest}"), index),
+            packages: repository.packages.len(),
+        };
+        repository.generations.push(generation);
+        (0..MIRRORS).for_each(|mirror| self.upload(&repository, mirror));
+    }
+
+    fn set_fault(&self, mirror: usize, fault: Option<Fault>) {
+        let mut repository = self.repository.write().unwrap();
+        repository.mirror_faults[mirror] = fault;
+        self.upload(&repository, mirror);
+    }
+
+    /// Puts all files on a mirror, with the mirror's current fault. `InRelease` comes last, as on a real mirror.
+    fn upload(&self, repository: &Repository, mirror: usize) {
+        let origin = &self.mirrors[mirror];
+        let indexes = repository.generations.iter().map(|generation| &generation.index);
+        let release = repository.generations.last().map(|generation| &generation.release);
+        for file in repository.packages.iter().chain(indexes).chain(release) {
+            let page = file.page.clone();
+            let page = match (repository.mirror_faults[mirror], &file.damaged) {
+                (Some(Fault::Cut(_)), _) => {
+                    page.with(Trouble::CutAt(file.page.body.len() / 2, origin.seen(&file.path).len() + 1))
+                }
+                (Some(Fault::Busy(_)), _) => page.with(Trouble::Status(503)),
+                (Some(Fault::Damage(_)), Some(damaged)) => Page { body: damaged.clone(), ..page },
+                _ => page,
+            };
+            origin.put(&file.path, page);
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Style {
+    Plain,
+    /// Sends `Cache-Control: max-age=0`, as apt does for metadata.
+    Revalidate,
+    NoCache,
+    /// Requests the middle third of the file.
+    Range,
+    /// Closes the connection after the first bytes of the body.
+    HangUp,
+}
+
+/// One run of a package manager: it requests `InRelease`, the package index and some packages.
+struct Session {
+    node: usize,
+    mirror: usize,
+    /// Each number selects a package once the session knows its generation.
+    packages: [(usize, Style); PACKAGES_PER_SESSION],
+}
+
+impl Session {
+    fn plan(random: &mut Random) -> Self {
+        let styles = [Style::Plain, Style::Plain, Style::Plain, Style::NoCache, Style::Range, Style::HangUp];
+        Self {
+            node: random.below(NODES),
+            mirror: random.below(MIRRORS),
+            packages: std::array::from_fn(|_| (random.below(1 << 16), styles[random.below(styles.len())])),
+        }
+    }
+
+    /// Selects one of `count` packages. Half of the choices go to the newest three, so that clients share downloads.
+    fn choose(number: usize, count: usize) -> usize {
+        if number.is_multiple_of(2) { count - 1 - number / 2 % 3 } else { number / 2 % count }
+    }
+
+    fn run(&self, nodes: &[SocketAddr], internet: &Internet) -> Vec<Outcome> {
+        let mut client = Client { node: nodes[self.node], mirror: &internet.mirrors[self.mirror], connection: None };
+        let response = client.get(RELEASE, Style::Revalidate, 0..0);
+        // Any generation is acceptable here, because a node serves stale metadata while upstream is slow.
+        // `Site::update_all` checks that the nodes catch up.
+        let generation = {
+            let repository = internet.repository.read().unwrap();
+            let body = response.as_ref().map_or(&[][..], |response| &response.body);
+            let mut newest_first = repository.generations.iter().rev();
+            let served = newest_first.find(|generation| generation.release.page.body.starts_with(body));
+            served.unwrap_or(&repository.generations[0]).clone()
+        };
+        let mut outcomes = vec![self.judge(&generation.release, Style::Revalidate, response)];
+        let packages = self.packages.map(|(number, style)| {
+            (internet.repository.read().unwrap().packages[Self::choose(number, generation.packages)].clone(), style)
+        });
+        for (file, style) in [(generation.index, Style::Plain)].into_iter().chain(packages) {
+            // A package manager does not request packages without valid metadata.
+            if outcomes.iter().take(2).any(|outcome| outcome.verdict != Verdict::Correct) {
+                break;
+            }
+            outcomes.push(self.judge(&file, style, client.get(&file.path, style, middle_third(&file))));
+        }
+        outcomes
+    }
+
+    fn judge(&self, file: &Published, style: Style, response: Option<Answer>) -> Outcome {
+        Outcome {
+            verdict: response.as_ref().map_or(Verdict::Failed, |response| Verdict::of(file, style, response)),
+            node: self.node,
+            mirror: self.mirror,
+            is_base_package: file.damaged.is_some(),
+            description: match response {
+                Some(Answer { status, fields, body, .. }) => {
+                    format!("{} {style:?}: {status}, {} bytes, {fields:?}", file.path, body.len())
+                }
+                None => format!("{} {style:?}: no response", file.path),
+            },
+        }
+    }
+}
+
+fn middle_third(file: &Published) -> Range<usize> {
+    file.page.body.len() / 3..file.page.body.len() * 2 / 3
+}
+
+/// An HTTP client that reuses its connection to the node until a response is incomplete or an error.
+struct Client<'a> {
+    node: SocketAddr,
+    mirror: &'a Origin,
+    connection: Option<(TcpStream, Connection)>,
+}
+
+impl Client<'_> {
+    /// Returns `None` if no response headers arrive. `range` is only used with `Style::Range`.
+    fn get(&mut self, path: &str, style: Style, range: Range<usize>) -> Option<Answer> {
+        let (mut writer, mut reader) = self.connection.take().or_else(|| {
+            let stream = TcpStream::connect(self.node).ok()?;
+            Some((stream.try_clone().unwrap(), Connection::over(stream)))
+        })?;
+        let header = match style {
+            Style::Plain | Style::HangUp => String::new(),
+            Style::Revalidate => "Cache-Control: max-age=0\r\n".into(),
+            Style::NoCache => "Cache-Control: no-cache\r\n".into(),
+            Style::Range => format!("Range: bytes={}-{}\r\n", range.start, range.end - 1),
+        };
+        let request =
+            format!("GET {} HTTP/1.1\r\nHost: {}\r\n{header}\r\n", self.mirror.url(path), self.mirror.address());
+        std::io::Write::write_all(&mut writer, request.as_bytes()).ok()?;
+        if style == Style::HangUp {
+            let (status, fields) = reader.head()?;
+            let body = if status == 200 { reader.read(100) } else { Vec::new() };
+            return Some(Answer { status, fields, body, complete: false });
+        }
+        let response = reader.answer(false)?;
+        if response.complete && response.status < 300 && response.field("connection") != Some("close") {
+            self.connection = Some((writer, reader));
+        }
+        Some(response)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Correct,
+    /// There was no response, or one with an error status.
+    Failed,
+    /// The body ended early, which a client notices.
+    Interrupted,
+    /// The response is complete and is exactly what a mirror sends during `Fault::Damage`.
+    DamagedFile,
+    DamagedRange,
+    /// The response has bytes that no mirror has ever sent for this URL. Nothing excuses this.
+    WrongBytes,
+}
+
+impl Verdict {
+    fn of(file: &Published, style: Style, response: &Answer) -> Self {
+        let (range, damaged) = match response.status {
+            200 => (0..file.page.body.len(), Self::DamagedFile),
+            206 if style == Style::Range => (middle_third(file), Self::DamagedRange),
+            _ => return Self::Failed,
+        };
+        let matches = |content: &[u8]| match response.complete {
+            true => content[range.clone()] == response.body,
+            false => content[range.clone()].starts_with(&response.body),
+        };
+        let is_intact = matches(&file.page.body);
+        if !is_intact && !file.damaged.as_ref().is_some_and(|damaged| matches(damaged)) {
+            Self::WrongBytes
+        } else if !response.complete && style != Style::HangUp {
+            Self::Interrupted
+        } else if is_intact {
+            Self::Correct
+        } else {
+            damaged
+        }
+    }
+}
+
+struct Outcome {
+    verdict: Verdict,
+    node: usize,
+    mirror: usize,
+    is_base_package: bool,
+    description: String,
+}
+
+impl std::fmt::Debug for Outcome {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?} at node {} for mirror {}: {}", self.verdict, self.node, self.mirror, self.description)
+    }
+}
