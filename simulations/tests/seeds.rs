@@ -44,7 +44,7 @@ fn site_recovers_from_churn_with_seeds_60_to_119() {
 }
 
 #[test]
-fn splits() {
+fn partitions_are_detected_and_healed_in_time() {
     for outcome in all_well(split_and_heal, 0..50) {
         at_most(&outcome, "split noticed s", 5.0);
         // The limit allows for a dial that failed just before the partition healed.
@@ -54,14 +54,14 @@ fn splits() {
 }
 
 #[test]
-fn upgrades() {
+fn rolling_upgrade_causes_no_needless_upstream_fetch() {
     for outcome in all_well(rolling_upgrade, 0..50) {
         at_most(&outcome, "needless upstream fetches per object", 0.0);
     }
 }
 
 #[test]
-fn liars() {
+fn site_tolerates_peers_that_send_wrong_data() {
     all_well(lies, 0..50);
 }
 
@@ -74,24 +74,24 @@ fn slow_disk_delays_clients_only_briefly() {
 }
 
 #[test]
-fn drains() {
+fn site_stays_correct_during_a_drain() {
     all_well(drain, 0..50);
 }
 
 #[test]
-fn losses() {
+fn lost_copies_are_replaced_in_time() {
     for outcome in all_well(loss_and_repair, 0..50) {
         at_most(&outcome, "copies made again s", 10.0);
     }
 }
 
 #[test]
-fn clocks() {
+fn site_tolerates_clock_jumps() {
     all_well(clock_jumps, 0..50);
 }
 
 #[test]
-fn releases() {
+fn new_release_is_downloaded_from_upstream_once() {
     let outcomes: Vec<Outcome> = (0..12).map(|seed| release(3 + seed as usize % 6, 60, 20 << 20, seed)).collect();
     check(&outcomes);
     for outcome in outcomes {

@@ -290,7 +290,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn seeds() {
+    fn seed_needs_a_valid_host_and_port() {
         for (text, seed) in [
             ("lab2.example.org:3142", Some("lab2.example.org 3142")),
             ("192.0.2.2:1", Some("192.0.2.2 1")),
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_are_parsed_and_invalid_ones_rejected() {
         for (text, bytes) in [
             ("50GiB", Some(50 << 30)),
             ("1.5 TB", Some(1_500_000_000_000)),
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn times() {
+    fn durations_and_time_windows_are_parsed() {
         assert_eq!(duration("90s"), Some(Duration::from_secs(90)));
         assert_eq!(duration("2d"), Some(Duration::from_secs(172_800)));
         assert!(
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn places() {
+    fn destinations_are_parsed_into_network_and_port() {
         let allowed = |text: &str| destination(text).map(|d| format!("{} {:?}", d.net, d.port));
         assert_eq!(allowed("127.0.0.1:8000").as_deref(), Some("127.0.0.1/32 Some(8000)"));
         assert_eq!(allowed("10.0.0.0/8").as_deref(), Some("10.0.0.0/8 None"));

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn parts() {
+    fn url_is_split_into_its_components() {
         let url = Url::parse("https://[::1]:8443/a/b?c=d?e").unwrap();
         assert_eq!((url.scheme(), url.host(), url.port()), ("https", "::1", 8443));
         assert_eq!((url.authority(), url.path(), url.query()), ("[::1]:8443", "/a/b", Some("c=d?e")));
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn invalid_url_is_rejected_with_its_reason() {
         for (text, why) in [
             ("", BadUrl::Scheme),
             ("/a", BadUrl::Scheme),

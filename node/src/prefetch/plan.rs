@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn releases() {
+    fn release_is_derived_from_the_metadata_url() {
         for (url, expected) in [
             ("http://a.example.org/debian/dists/bookworm-updates/InRelease", Some("bookworm")),
             ("http://a.example.org/debian-security/dists/bookworm-security/InRelease", Some("bookworm")),

@@ -130,7 +130,7 @@ mod tests {
     const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     #[test]
-    fn places() {
+    fn metadata_url_determines_the_repository_location() {
         let of = |url: &str| place(&Url::parse(url).unwrap()).map(|place| (place.kind, place.folder, place.base));
         let rpm = "http://example.org/f/x86_64/".to_owned();
         assert_eq!(of("http://example.org/f/x86_64/repodata/repomd.xml"), Some((REPOMD, rpm.clone(), rpm)));

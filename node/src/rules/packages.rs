@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn lifetimes() {
+    fn freshness_lifetime_follows_the_response_headers() {
         let of = |value: &'static str| lifetime(&fields(&[("cache-control", value)])).map(|d| d.as_secs());
         assert_eq!(of("max-age=600"), Some(600));
         assert_eq!(of("max-age=600, s-maxage=5"), Some(5));

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn questions() {
+    fn resume_request_depends_on_the_known_validators() {
         let tagged = fields(&[("etag", "\"a\""), ("last-modified", MODIFIED)]);
         let weak =
             fields(&[("etag", "W/\"a\""), ("last-modified", MODIFIED), ("date", "Tue, 03 Jan 2023 03:04:05 GMT")]);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn answers() {
+    fn resume_response_is_checked_against_the_known_version() {
         let ours = fields(&[("etag", "\"a\""), ("last-modified", MODIFIED)]);
         let judge = |digest, same, status: u16, theirs: &[(&'static str, &'static str)]| {
             let q = RangeRequest { from: 500, fields: HeaderMap::new() };

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn versions() {
+    fn validators_decide_how_two_versions_compare() {
         let a = ("etag", "\"a\"");
         let b = ("etag", "\"b\"");
         let monday = ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT");

@@ -127,7 +127,7 @@ mod tests {
     use if_addrs::IfOperStatus;
 
     #[test]
-    fn names() {
+    fn interface_name_decides_whether_it_is_used_for_discovery() {
         for name in [
             "eth0",
             "eth0.100",

@@ -356,7 +356,7 @@ fn environment_proxy_applies_only_if_none_is_configured() {
 }
 
 #[test]
-fn tokens() {
+fn token_is_loaded_from_its_file() {
     let machine = Machine::new();
     let path = machine.write("var/lib/imirror/token", "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72\n");
     let set_mode = |mode: u32| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();

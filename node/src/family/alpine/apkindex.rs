@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn packages() {
+    fn index_entries_are_parsed_into_packages() {
         let text = "C:Q1pGb0JUgqBf6pnUZYBVT0+3JCnho=\nP:busybox\nV:1.36.1-r29\nA:x86_64\nS:509600\nI:962560\nT:Size: small\nU:https://example.org/\n\
                     L:GPL-2.0-only\no:busybox\nm:X <x@example.org>\nt:1718042369\nc:abc\nk:100\nD:so:libc.musl-x86_64.so.1\n\
                     p:/bin/sh cmd:busybox=1.36.1-r29\ni:a b\n\n\r\nP:a\r\nV:1_rc1\r\nS:0\r\nF:usr\r\n\r\n";

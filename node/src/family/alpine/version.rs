@@ -120,7 +120,7 @@ mod tests {
     use crate::family::version::tests::ascending;
 
     #[test]
-    fn orders() {
+    fn versions_sort_in_apk_order() {
         ascending(
             order,
             &[

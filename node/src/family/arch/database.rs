@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn packages() {
+    fn database_entries_are_parsed_into_packages() {
         let first = desc(&format!(
             "%DESC%\nDoes %NAME% things\n\n%MD5SUM%\n{}\n\n%SHA256SUM%\n{SHA}\n\n%PGPSIG%\nabc\n\n%PACKAGER%\nX\n\n%DEPENDS%\nglibc>=2.38\nsh\n\n\
              %PROVIDES%\nliba.so=1-64\n\n%OPTDEPENDS%\nb: for c",

@@ -70,7 +70,7 @@ mod tests {
     use crate::family::version::tests::ascending;
 
     #[test]
-    fn orders() {
+    fn versions_sort_in_pacman_order() {
         ascending(
             order,
             &[

@@ -193,7 +193,7 @@ mod tests {
     const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     #[test]
-    fn packages() {
+    fn binary_stanzas_are_parsed_into_packages() {
         let text = format!(
             "Package: g++\r\nVersion: 4:12.2.0-3\nArchitecture: amd64\nDescription: a\n long\n .\n text\nDepends: x,\n y\nPre-Depends: dpkg (>= 1.15)\nProvides: c++-compiler\nRecommends: z\n\
              Filename: pool/main/g/gcc/g++_12.2.0-3_amd64.deb\nSize: 1356\nMD5sum: {}\nSHA256: {SHA}\n\n\n\
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn sources() {
+    fn source_stanza_lists_each_of_its_files() {
         let text = format!(
             "Package: hello\nBinary: hello\nVersion: 2.10-3\nDirectory: pool/main/h/hello\nFiles:\n {md5} 10 hello_2.10-3.dsc\n\
              Checksums-Sha256:\n {SHA} 10 hello_2.10-3.dsc\n {SHA} 725 hello_2.10.orig.tar.gz\n",

@@ -44,7 +44,7 @@ mod tests {
     use crate::family::version::tests::ascending;
 
     #[test]
-    fn orders() {
+    fn versions_sort_in_dpkg_order() {
         ascending(
             order,
             &[

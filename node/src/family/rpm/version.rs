@@ -58,7 +58,7 @@ mod tests {
     use crate::family::version::tests::ascending;
 
     #[test]
-    fn orders() {
+    fn versions_sort_in_rpm_order() {
         // These are the difficult cases from rpm's own test suite, arranged in ascending order.
         ascending(
             order,

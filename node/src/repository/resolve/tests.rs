@@ -172,7 +172,7 @@ fn alpine_dependencies_are_resolved() {
 }
 
 #[test]
-fn patterns() {
+fn wildcard_patterns_match_package_names() {
     for (pattern, name, expected) in [
         ("gstreamer*", "gstreamer1-plugins", true),
         ("*", "", true),
