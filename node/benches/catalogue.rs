@@ -10,7 +10,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use imirror::family::Family;
-use imirror::repository::catalogue::{Catalogue, Stock};
+use imirror::repository::catalogue::{Catalogue, CatalogueSet};
 use imirror::repository::resolve::resolve;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -45,7 +45,7 @@ fn main() -> io::Result<()> {
     let catalogue = Catalogue::open(&gz.with_extension("list"))?;
     println!("opened in {:.3} s", cpu() - start);
     let start = cpu();
-    let found = resolve(&Stock(vec![&catalogue]), catalogue.metadata(), None, &["package-590*"]);
+    let found = resolve(&CatalogueSet(vec![&catalogue]), catalogue.metadata(), None, &["package-590*"]);
     println!(
         "{} packages for a pattern, {} needs not met, in {:.2} s",
         found.packages.len(),

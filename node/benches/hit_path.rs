@@ -10,16 +10,16 @@ use divan::{Bencher, black_box};
 use http::header::{HOST, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use imirror::cluster::site::Site;
-use imirror::config::{self, CacheSize, Freshness, Other, Window};
+use imirror::config::{self, CacheSize, Freshness, OtherContent, Window};
 use imirror::content::{KeyHash, Url};
 use imirror::family::{cache_key, classify};
-use imirror::fetch::{Handles, Options};
+use imirror::fetch::{Options, Services};
 use imirror::os::clock::Clock;
-use imirror::proxy::{Asked, Content, LineRef, Proxy, Reply, range};
-use imirror::repository::Configured;
-use imirror::store::{self, Head, Plan, Store};
+use imirror::proxy::{ClientRequest, Content, Proxy, ProxyResponse, RequestLineRef, range};
+use imirror::repository::KnownRepositories;
+use imirror::store::{self, Head, ObjectPlan, Store};
 use imirror::telemetry::{AccessLog, Outcome, Record, Subject, Telemetry};
-use imirror::upstream::{Own, Upstreams};
+use imirror::upstream::{ListenAddress, Upstreams};
 use tokio::runtime::{Builder, Runtime};
 
 #[global_allocator]
@@ -37,7 +37,7 @@ struct Node {
     runtime: Runtime,
     proxy: Proxy,
     clock: Clock,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 static NODE: LazyLock<Node> = LazyLock::new(|| {
@@ -49,15 +49,15 @@ static NODE: LazyLock<Node> = LazyLock::new(|| {
     let options = store::Options { dir, size, memory_size: 64 << 20, open_files: 1000, clock: clock.clone() };
     let store = Store::open(options).unwrap();
     let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
-    let upstreams = Upstreams::new(&upstream, Own { port: 3142, addresses: Vec::new() }, clock.clone());
+    let upstreams = Upstreams::new(&upstream, ListenAddress { port: 3142, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
-    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Immutable, other: Other::Pass };
-    let repos = Arc::new(Configured::new(&BTreeMap::new()).unwrap());
+    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Immutable, other: OtherContent::Pass };
+    let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let generations = Arc::default();
     let options = Options { name: "lab1".into(), freshness, repos, generations, copy_rate: None };
-    let handles = Handles::new(options, store, upstreams, Site::alone(), telemetry, clock.clone()).unwrap();
+    let handles = Services::new(options, store, upstreams, Site::standalone(), telemetry, clock.clone()).unwrap();
     let proxy = Proxy::new(handles);
-    let node = Node { runtime, proxy, clock, folder };
+    let node = Node { runtime, proxy, clock, dir: folder };
     for size in SIZES {
         node.put(size);
         // A request on the normal path creates the fast path entry.
@@ -70,17 +70,18 @@ static NODE: LazyLock<Node> = LazyLock::new(|| {
 impl Node {
     fn put(&self, size: u64) {
         let url = url(size);
-        let mut fields = HeaderMap::new();
+        let mut headers = HeaderMap::new();
         for (name, value) in [
             ("content-type", "application/vnd.debian.binary-package"),
             ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT"),
             ("etag", "\"5f1418ec91b80\""),
         ] {
-            fields.insert(name, HeaderValue::from_static(value));
+            headers.insert(name, HeaderValue::from_static(value));
         }
-        let head = Head { status: StatusCode::OK, fields };
+        let head = Head { status: StatusCode::OK, headers };
         let class = classify(&url).class;
-        let plan = Plan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
+        let plan =
+            ObjectPlan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
         self.runtime.block_on(async {
             let growing = self.proxy.handles().store.begin(plan).unwrap();
             growing.write_at(0, &vec![7; size as usize]).unwrap();
@@ -90,19 +91,27 @@ impl Node {
     }
 
     /// Serves a request on the normal path.
-    fn answer(&self, size: u64) -> Reply {
+    fn answer(&self, size: u64) -> ProxyResponse {
         let url = url(size);
-        let (method, uri, fields) = request(size);
-        let line = LineRef::of(&method, &uri, &fields).map(LineRef::to_line);
-        let asked = Asked { method, key: cache_key(&url), sources: vec![url.clone()], url, fields, line, client: None };
-        self.runtime.block_on(self.proxy.answer(asked, None))
+        let (method, uri, headers) = request(size);
+        let line = RequestLineRef::of(&method, &uri, &headers).map(RequestLineRef::to_line);
+        let asked = ClientRequest {
+            method,
+            key: cache_key(&url),
+            sources: vec![url.clone()],
+            url,
+            headers,
+            line,
+            client: None,
+        };
+        self.runtime.block_on(self.proxy.handle(asked, None))
     }
 
     /// Serves a request on the fast path.
-    fn at_once(&self, size: u64) -> Option<Reply> {
-        let (method, uri, fields) = request(size);
-        let line = LineRef::of(&method, &uri, &fields)?;
-        self.proxy.at_once(line, self.clock.now()).map(|found| found.reply())
+    fn at_once(&self, size: u64) -> Option<ProxyResponse> {
+        let (method, uri, headers) = request(size);
+        let line = RequestLineRef::of(&method, &uri, &headers)?;
+        self.proxy.fast_path_hit(line, self.clock.now()).map(|found| found.response())
     }
 
     fn key(&self, size: u64) -> KeyHash {
@@ -119,22 +128,22 @@ fn url(size: u64) -> Url {
 }
 
 fn request(size: u64) -> (Method, Uri, HeaderMap) {
-    let mut fields = HeaderMap::new();
-    fields.insert(HOST, HeaderValue::from_static("example.org"));
-    fields.insert("user-agent", HeaderValue::from_static("Debian APT-HTTP/1.3 (2.6.1)"));
-    (Method::GET, text(size).parse().unwrap(), fields)
+    let mut headers = HeaderMap::new();
+    headers.insert(HOST, HeaderValue::from_static("example.org"));
+    headers.insert("user-agent", HeaderValue::from_static("Debian APT-HTTP/1.3 (2.6.1)"));
+    (Method::GET, text(size).parse().unwrap(), headers)
 }
 
 #[divan::bench(args = SIZES)]
 fn plain_hit_at_once(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
-    let (method, uri, fields) = request(size);
+    let (method, uri, headers) = request(size);
     bencher.bench(|| {
-        let line = LineRef::of(black_box(&method), &uri, &fields).unwrap();
+        let line = RequestLineRef::of(black_box(&method), &uri, &headers).unwrap();
         let now = node.clock.now();
-        let found = node.proxy.at_once(line, now).unwrap();
+        let found = node.proxy.fast_path_hit(line, now).unwrap();
         node.proxy.takes(&found, now);
-        let reply = found.reply();
+        let reply = found.response();
         assert!(matches!(reply.content, Content::Stored(..)));
         reply
     });
@@ -147,13 +156,13 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
     let agent = "Debian APT-HTTP/1.3 (2.6.1)";
     let text = format!("GET {} HTTP/1.1\r\nHost: example.org\r\nUser-Agent: {agent}\r\n\r\n", text(size));
     bencher.bench(|| {
-        let mut fields = [httparse::EMPTY_HEADER; 16];
-        let mut request = httparse::Request::new(&mut fields);
+        let mut headers = [httparse::EMPTY_HEADER; 16];
+        let mut request = httparse::Request::new(&mut headers);
         assert!(request.parse(black_box(text.as_bytes())).unwrap().is_complete());
-        let fields = request.headers.iter().map(|field| (field.name, field.value));
-        let line = LineRef::read(request.method.unwrap(), request.path.unwrap(), fields).unwrap();
+        let headers = request.headers.iter().map(|header| (header.name, header.value));
+        let line = RequestLineRef::read(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
         let now = node.clock.now();
-        let found = node.proxy.at_once(line, now).unwrap();
+        let found = node.proxy.fast_path_hit(line, now).unwrap();
         assert!(found.hot.blob.ready_in(&(0..size), now).is_some());
         node.proxy.takes(&found, now);
         found
@@ -175,12 +184,19 @@ fn range_the_long_way(bencher: Bencher<'_, '_>) {
     let node = &*NODE;
     let size = SIZES[2];
     bencher.bench(|| {
-        let (method, _, mut fields) = request(size);
-        fields.insert(RANGE, HeaderValue::from_static("bytes=1000-1999"));
+        let (method, _, mut headers) = request(size);
+        headers.insert(RANGE, HeaderValue::from_static("bytes=1000-1999"));
         let url = url(size);
-        let asked =
-            Asked { method, key: cache_key(&url), sources: vec![url.clone()], url, fields, line: None, client: None };
-        let reply = node.runtime.block_on(node.proxy.answer(asked, None));
+        let asked = ClientRequest {
+            method,
+            key: cache_key(&url),
+            sources: vec![url.clone()],
+            url,
+            headers,
+            line: None,
+            client: None,
+        };
+        let reply = node.runtime.block_on(node.proxy.handle(asked, None));
         assert_eq!(reply.status, StatusCode::PARTIAL_CONTENT);
         reply
     });
@@ -219,8 +235,8 @@ fn bytes_ready(bencher: Bencher<'_, '_>, size: u64) {
 #[divan::bench(args = [1, 16, 256])]
 fn select_ranges(bencher: Bencher<'_, '_>, count: u64) {
     let specs: Vec<_> = (0..count).map(|i| format!("{}-{}", i * 4000, i * 4000 + 999)).collect();
-    let field = format!("bytes={}", specs.join(","));
-    bencher.bench(|| match range::parse(black_box(&field), SIZES[2]) {
+    let header = format!("bytes={}", specs.join(","));
+    bencher.bench(|| match range::parse(black_box(&header), SIZES[2]) {
         range::Ranges::Several(ranges) => {
             range::multipart(&ranges, SIZES[2], Some("application/zip"), b"seed").unwrap().1.remaining()
         }
@@ -231,7 +247,7 @@ fn select_ranges(bencher: Bencher<'_, '_>, count: u64) {
 
 #[divan::bench(args = [false, true])]
 fn ledger_entry(bencher: Bencher<'_, '_>, with_access_log: bool) {
-    let path = NODE.folder.path().join("access.log");
+    let path = NODE.dir.path().join("access.log");
     let log = with_access_log.then(|| AccessLog::open(config::AccessLog::Squid, &path).unwrap().unwrap());
     let telemetry = Telemetry::new(log);
     let record = Record {
@@ -253,7 +269,7 @@ fn ledger_entry(bencher: Bencher<'_, '_>, with_access_log: bool) {
     };
     bencher.bench(|| {
         let record = black_box(&record);
-        telemetry.ended(record.outcome, record.subject, record.aborted, record.fault);
+        telemetry.count_request(record.outcome, record.subject, record.aborted, record.fault);
         if let Some(log) = telemetry.access_log() {
             log.write(record);
         }

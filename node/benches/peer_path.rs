@@ -19,17 +19,17 @@ use http::{HeaderMap, StatusCode};
 use imirror::cluster::endpoint;
 use imirror::cluster::identity::{Identity, SERVER_NAME};
 use imirror::cluster::site::Site;
-use imirror::cluster::transfer::{Known, Question, Reply, TransferPatience, ask};
-use imirror::config::{self, CacheSize, Freshness, Other, Window};
+use imirror::cluster::transfer::{KnownContent, ObjectRequest, PeerResponse, TransferTimeouts, send_request};
+use imirror::config::{self, CacheSize, Freshness, OtherContent, Window};
 use imirror::content::Url;
 use imirror::family::Class;
-use imirror::fetch::{self, Fetcher, Handles};
+use imirror::fetch::{self, Fetcher, Services};
 use imirror::os::clock::Clock;
-use imirror::repository::Configured;
-use imirror::server::peer::{Ended, Limits, PeerService};
-use imirror::store::{Head, Options, Plan, Store};
+use imirror::repository::KnownRepositories;
+use imirror::server::peer::{Limits, PeerService, TransferOutcome};
+use imirror::store::{Head, ObjectPlan, Options, Store};
 use imirror::telemetry::Telemetry;
-use imirror::upstream::{Own, Upstreams};
+use imirror::upstream::{ListenAddress, Upstreams};
 use imirror_protocol::token::Token;
 use imirror_protocol::transfer::Want;
 use imirror_protocol::{Key, NodeId};
@@ -61,9 +61,9 @@ const SERVE: &str = "serve";
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     if arguments.first().is_some_and(|first| first == SERVE) {
-        return serve(folder.path(), arguments[1].parse().unwrap());
+        return serve(dir.path(), arguments[1].parse().unwrap());
     }
     let number = |index: usize, default: u64| arguments.get(index).map_or(default, |text| text.parse().unwrap());
     let (size, rounds) = (number(0, 1024) << 20, number(1, 5));
@@ -73,14 +73,14 @@ fn main() {
     let mut child = command.spawn().unwrap();
     let mut address = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut address).unwrap();
-    runtime().block_on(measure(folder.path(), address.trim().parse().unwrap(), size, rounds));
+    runtime().block_on(measure(dir.path(), address.trim().parse().unwrap(), size, rounds));
     // The child exits when its standard input closes.
     drop(child.stdin.take());
     child.wait().unwrap();
 }
 
-async fn measure(folder: &Path, server: SocketAddr, size: u64, rounds: u64) {
-    let connection = open(folder).connect(server, SERVER_NAME).unwrap().await.unwrap();
+async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
+    let connection = open(dir).connect(server, SERVER_NAME).unwrap().await.unwrap();
     println!("{} MiB over loopback, with mutual TLS; round 0 is not counted", size >> 20);
     for round in 0..=rounds {
         for kind in [BARE, TRANSFER] {
@@ -101,12 +101,12 @@ async fn measure(folder: &Path, server: SocketAddr, size: u64, rounds: u64) {
             );
         }
     }
-    first_bytes(folder, &connection).await;
+    first_bytes(dir, &connection).await;
     connection.close(0u32.into(), b"");
 }
 
-async fn first_bytes(folder: &Path, connection: &Connection) {
-    let (store, _) = store(folder, SMALL);
+async fn first_bytes(dir: &Path, connection: &Connection) {
+    let (store, _) = store(dir, SMALL);
     let (mut bare, mut peer, mut own) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..QUESTIONS {
         let begun = Instant::now();
@@ -144,11 +144,15 @@ async fn receive_bare(connection: &Connection, size: u64) {
 }
 
 async fn receive_object(connection: &Connection, size: u64) {
-    let question =
-        Question { key: Key(url(size).key_hash().0), known: Known::Nothing, want: Want::Content, spans: Vec::new() };
-    let patience = TransferPatience { first_byte: Duration::from_secs(60), stall: Duration::from_secs(60) };
-    let reply = ask(NodeId([1; 16]), stream(connection, TRANSFER).await, &question, patience).await.unwrap();
-    let Reply::Finished(mut incoming) = reply else { panic!("{reply:?}") };
+    let request = ObjectRequest {
+        key: Key(url(size).key_hash().0),
+        known: KnownContent::Nothing,
+        want: Want::Content,
+        spans: Vec::new(),
+    };
+    let timeout = TransferTimeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(60) };
+    let reply = send_request(NodeId([1; 16]), stream(connection, TRANSFER).await, &request, timeout).await.unwrap();
+    let PeerResponse::Finished(mut incoming) = reply else { panic!("{reply:?}") };
     let mut got = 0;
     while let Some((_, bytes)) = incoming.next().await.unwrap() {
         got += bytes.len() as u64;
@@ -161,10 +165,10 @@ async fn processor_time_of(connection: &Connection) -> Duration {
 }
 
 /// Runs the serving node.
-fn serve(folder: &Path, size: u64) {
-    let service = service(folder, size);
+fn serve(dir: &Path, size: u64) {
+    let service = service(dir, size);
     runtime().block_on(async {
-        let endpoint = open(folder);
+        let endpoint = open(dir);
         println!("{}", endpoint.local_addr().unwrap());
         let served = async {
             let connection = endpoint.accept().await.unwrap().accept().unwrap().await.unwrap();
@@ -192,29 +196,30 @@ async fn answer(kind: u8, mut stream: Stream, service: PeerService, size: u64) {
             }
             stream.shutdown().await.unwrap();
         }
-        TRANSFER => assert_eq!(service.serve(NodeId([1; 16]), stream).await, Ended::Sent),
+        TRANSFER => assert_eq!(service.serve(NodeId([1; 16]), stream).await, TransferOutcome::Sent),
         _ => stream.write_u64(processor_time().as_nanos() as u64).await.unwrap(),
     }
 }
 
-fn service(folder: &Path, size: u64) -> PeerService {
-    let (store, clock) = store(folder, size);
+fn service(dir: &Path, size: u64) -> PeerService {
+    let (store, clock) = store(dir, size);
     put(&store, SMALL);
     let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
-    let upstreams = Upstreams::new(&upstream, Own { port: 1, addresses: Vec::new() }, clock.clone());
+    let upstreams = Upstreams::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
-    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Revalidate, other: Other::Pass };
-    let repos = Arc::new(Configured::new(&BTreeMap::new()).unwrap());
+    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Revalidate, other: OtherContent::Pass };
+    let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let options =
         fetch::Options { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
-    let handles = Handles::new(options, store, upstreams, Site::alone(), telemetry.clone(), clock.clone()).unwrap();
-    PeerService::new(Fetcher::new(handles), telemetry, clock, Limits::default())
+    let services =
+        Services::new(options, store, upstreams, Site::standalone(), telemetry.clone(), clock.clone()).unwrap();
+    PeerService::new(Fetcher::new(services), telemetry, clock, Limits::default())
 }
 
 /// Creates a store that holds one object of `size` bytes.
-fn store(folder: &Path, size: u64) -> (Store, Clock) {
+fn store(directory: &Path, size: u64) -> (Store, Clock) {
     let clock = Clock::system();
-    let (dir, room) = (folder.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
+    let (dir, room) = (directory.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
     let options = Options { dir, size: room, memory_size: 16 << 20, open_files: 16, clock: clock.clone() };
     let store = Store::open(options).unwrap();
     put(&store, size);
@@ -222,10 +227,10 @@ fn store(folder: &Path, size: u64) -> (Store, Clock) {
 }
 
 fn put(store: &Store, size: u64) {
-    let head = Head { status: StatusCode::OK, fields: HeaderMap::new() };
+    let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
     let (url, total) = (url(size), Some(size));
     let key = url.key_hash();
-    let plan = Plan { url, key, class: Class::Package, head, total, digest: None, confirmed_at: None };
+    let plan = ObjectPlan { url, key, class: Class::Package, head, total, digest: None, confirmed_at: None };
     let growing = store.begin(plan).unwrap();
     let piece: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9E37_79B9) >> 24) as u8).collect();
     for at in (0..size).step_by(piece.len()) {
@@ -241,8 +246,8 @@ fn url(size: u64) -> Url {
     Url::parse(&format!("http://example.org/{size}.iso")).unwrap()
 }
 
-fn open(folder: &Path) -> Endpoint {
-    let identity = Identity::load(folder, &Token::from_entropy([7; 20])).unwrap();
+fn open(dir: &Path) -> Endpoint {
+    let identity = Identity::load(dir, &Token::from_entropy([7; 20])).unwrap();
     endpoint::open(&identity, SocketAddr::from(([127, 0, 0, 1], 0)), &Arc::default()).unwrap()
 }
 

@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 
 /// The party that is responsible for a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Whose {
+pub enum ErrorSource {
     /// The client's request is invalid or not allowed.
     Client,
     /// A server outside the site failed.
@@ -21,7 +21,7 @@ pub enum Whose {
     /// The file system that contains `cache_dir` failed.
     Disk,
     /// This node has a bug or has reached one of its limits.
-    Ours,
+    Internal,
 }
 
 /// The kind of retry that can succeed after a fault.
@@ -48,7 +48,7 @@ pub enum Cause {
     /// TLS failed because of an expired certificate, a name mismatch, an unknown authority or a protocol error.
     Tls { host: Arc<str>, detail: Arc<str> },
     /// The connection succeeded, but the response headers did not arrive in time.
-    NoAnswer { host: Arc<str>, waited_ms: u64 },
+    NoResponse { host: Arc<str>, waited_ms: u64 },
     /// The server stopped sending the response body.
     Stalled { host: Arc<str>, waited_ms: u64 },
     /// The response body is arriving too slowly to be useful.
@@ -95,7 +95,7 @@ pub enum Cause {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}")]
 pub struct Fault {
-    pub whose: Whose,
+    pub error_source: ErrorSource,
     pub retry: Retry,
     pub cause: Cause,
 }
@@ -104,28 +104,28 @@ impl Fault {
     /// Creates a fault, deriving the responsible party and the retry policy from its cause.
     pub fn new(cause: Cause) -> Self {
         use Cause::*;
-        let (whose, retry) = match &cause {
+        let (error_source, retry) = match &cause {
             NameNotFound { .. }
             | Refused { .. }
             | NoConnection { .. }
             | Tls { .. }
-            | NoAnswer { .. }
+            | NoResponse { .. }
             | TooSlow { .. }
             | NoMirrors { .. }
-            | Parent { .. } => (Whose::Upstream, Retry::OtherSource),
-            Stalled { .. } | Truncated { .. } => (Whose::Upstream, Retry::SameSource),
+            | Parent { .. } => (ErrorSource::Upstream, Retry::OtherSource),
+            Stalled { .. } | Truncated { .. } => (ErrorSource::Upstream, Retry::SameSource),
             Malformed { .. } | Status { .. } | Changed { .. } | WrongDigest { .. } | RedirectLoop { .. } => {
-                (Whose::Upstream, Retry::OtherSource)
+                (ErrorSource::Upstream, Retry::OtherSource)
             }
             DestinationForbidden { .. } | BadRequest { .. } | LongUrl { .. } | ForwardingLoop { .. } => {
-                (Whose::Client, Retry::Never)
+                (ErrorSource::Client, Retry::Never)
             }
-            TooLarge { .. } | Internal { .. } => (Whose::Ours, Retry::Never),
+            TooLarge { .. } | Internal { .. } => (ErrorSource::Internal, Retry::Never),
             // Another mirror may serve the same content with less overhead, and so stay within the limit.
-            Limit { .. } => (Whose::Ours, Retry::OtherSource),
-            DiskFull { .. } | Disk { .. } | Corrupt { .. } => (Whose::Disk, Retry::OtherSource),
+            Limit { .. } => (ErrorSource::Internal, Retry::OtherSource),
+            DiskFull { .. } | Disk { .. } | Corrupt { .. } => (ErrorSource::Disk, Retry::OtherSource),
         };
-        Self { whose, retry, cause }
+        Self { error_source, retry, cause }
     }
 
     /// Creates a fault for a bug or an internal limit of this program.
@@ -144,8 +144,8 @@ impl Fault {
     }
 
     /// Creates a fault for a response with an unusable status code, preserving its `Retry-After` header.
-    pub fn status(host: &str, status: StatusCode, fields: &HeaderMap) -> Self {
-        let retry_after = fields.get(RETRY_AFTER).cloned();
+    pub fn status(host: &str, status: StatusCode, headers: &HeaderMap) -> Self {
+        let retry_after = headers.get(RETRY_AFTER).cloned();
         Self::new(Cause::Status { host: host.into(), status: status.as_u16(), retry_after })
     }
 
@@ -168,7 +168,7 @@ impl Fault {
             | Refused { .. }
             | NoConnection { .. }
             | Tls { .. }
-            | NoAnswer { .. }
+            | NoResponse { .. }
             | Stalled { .. }
             | TooSlow { .. }
             | Truncated { .. }
@@ -187,7 +187,7 @@ impl Fault {
         use Cause::*;
         use http::StatusCode as S;
         match &self.cause {
-            NameNotFound { .. } | NoConnection { .. } | NoAnswer { .. } | Stalled { .. } | TooSlow { .. } => {
+            NameNotFound { .. } | NoConnection { .. } | NoResponse { .. } | Stalled { .. } | TooSlow { .. } => {
                 S::GATEWAY_TIMEOUT
             }
             // The loop is upstream of this node. The client may have another route, and a 502 makes it try that route.
@@ -220,7 +220,7 @@ impl Fault {
             Refused { .. } => "Connection refused",
             NoConnection { .. } => "No connection",
             Tls { .. } => "TLS failed",
-            NoAnswer { .. } | Stalled { .. } => "No response in time",
+            NoResponse { .. } | Stalled { .. } => "No response in time",
             Parent { .. } => "Parent proxy failed",
             NoMirrors { .. } => "Mirror list unavailable",
             Limit { .. } => "Node limit reached",
@@ -236,7 +236,7 @@ impl Fault {
             Refused { .. } => "refused",
             NoConnection { .. } => "no-connection",
             Tls { .. } => "tls",
-            NoAnswer { .. } => "no-answer",
+            NoResponse { .. } => "no-answer",
             Stalled { .. } => "stalled",
             TooSlow { .. } => "too-slow",
             Truncated { .. } => "truncated",
@@ -271,7 +271,7 @@ impl fmt::Display for Cause {
             Refused { address } => write!(f, "{address} refused the connection"),
             NoConnection { address, detail } => write!(f, "no connection to {address}: {detail}"),
             Tls { host, detail } => write!(f, "TLS with {host} failed: {detail}"),
-            NoAnswer { host, waited_ms } => {
+            NoResponse { host, waited_ms } => {
                 write!(f, "{host} did not respond within {waited_ms} ms")
             }
             Stalled { host, waited_ms } => write!(f, "{host} sent nothing for {waited_ms} ms"),

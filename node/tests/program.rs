@@ -4,7 +4,7 @@ use std::process::Command;
 
 #[test]
 fn it_says_its_version() {
-    let said = Command::new(env!("CARGO_BIN_EXE_imirror")).arg("--version").output();
-    let said = said.map(|said| String::from_utf8_lossy(&said.stdout).into_owned());
-    assert_eq!(said.ok().as_deref(), Some(concat!("imirror ", env!("CARGO_PKG_VERSION"), "\n")));
+    let output = Command::new(env!("CARGO_BIN_EXE_imirror")).arg("--version").output();
+    let output = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+    assert_eq!(output.ok().as_deref(), Some(concat!("imirror ", env!("CARGO_PKG_VERSION"), "\n")));
 }

@@ -11,36 +11,36 @@ use core::net::SocketAddr;
 use core::ops::RangeInclusive;
 use core::time::Duration;
 
-use crate::claims::{Claims, Scene};
-use crate::dialling::Dialling;
-use crate::forgetting::Forgetting;
-use crate::freshness::Confirmations;
+use crate::backoff::Backoffs;
+use crate::dialling::Dialler;
+use crate::freshness::Revalidations;
 use crate::heads::Heads;
-use crate::health::Health;
+use crate::health::PeerHealth;
 use crate::identity::{Incarnation, Key, NodeId};
 use crate::inventory::Inventory;
-use crate::left_alone::LeftAlone;
+use crate::leases::{LeaseContext, Leases};
 use crate::membership::{Contact, Membership};
-use crate::message::{ADDRESSES_MAX, Head, Message, Tops, VERSION, VERSION_OLDEST};
-use crate::mirrors::Mirrors;
+use crate::message::{ADDRESSES_MAX, Head, Message, TopRequests, VERSION, VERSION_OLDEST};
 use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::popularity::{Counter, NAME_HALF_LIFE, Popularity};
+use crate::purge::Purges;
 use crate::random::Random;
+use crate::replicas::InventoryReplicas;
 use crate::replication::Replication;
 use crate::time::Instant;
 use crate::uplink::Uplink;
 
 mod copies;
 mod dispatch;
+mod gossip;
 mod input;
 mod members;
-mod news;
 mod peers;
 mod placements;
 mod profile;
 mod query;
-mod reflection;
+mod self_connection;
 
 pub use input::{ConnectionId, Input};
 pub use query::{MemberStatus, Status};
@@ -48,22 +48,22 @@ pub use query::{MemberStatus, Status};
 use peers::Peers;
 use placements::Placements;
 use profile::Profile;
-use reflection::Reflections;
+use self_connection::SelfConnections;
 
 /// The housekeeping interval.
 const TICK: Duration = Duration::from_secs(1);
 /// The minimum interval between timer-driven checks for due dials and inventory requests.
-const RETHINK: Duration = Duration::from_millis(50);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Events that can trigger dials or inventory requests are batched for this long. Each check of all peers costs CPU
 /// time, and at a cold start such events arrive constantly.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// A newly started node waits up to this long for its known peers before it downloads from upstream, because they may
 /// have the object.
-const YOUTH: Duration = Duration::from_secs(1);
+const STARTUP_GRACE: Duration = Duration::from_secs(1);
 /// Housekeeping that runs this late indicates that the node was suspended. Peers may have declared it dead, which it
-/// learns within `COMPOSURE`. Until then, it holds back lease requests.
-const OVERSLEPT: Duration = Duration::from_millis(700);
-const COMPOSURE: Duration = Duration::from_millis(50);
+/// learns within `RESUME_GRACE`. Until then, it holds back lease requests.
+const SUSPEND_THRESHOLD: Duration = Duration::from_millis(700);
+const RESUME_GRACE: Duration = Duration::from_millis(50);
 /// The maximum number of lease requests held back after a start or a suspension.
 const HELD_MAX: usize = 1024;
 /// The maximum number of package names for which requests are counted.
@@ -87,7 +87,7 @@ pub struct Config {
     /// bytes.
     pub mirrors_bytes_max: usize,
     /// The protocol versions that this node supports. Only tests change the default.
-    pub speaks: RangeInclusive<u16>,
+    pub versions: RangeInclusive<u16>,
 }
 
 impl Default for Config {
@@ -99,7 +99,7 @@ impl Default for Config {
             seeds: Vec::new(),
             copies_max: 3,
             mirrors_bytes_max: 64 << 20,
-            speaks: VERSION_OLDEST..=VERSION,
+            versions: VERSION_OLDEST..=VERSION,
         }
     }
 }
@@ -115,14 +115,14 @@ pub struct Cluster {
     suspicions: Outbox,
 
     peers: Peers,
-    dialling: Dialling,
+    dialling: Dialler,
     dial_at: Instant,
     /// When due dials were last checked.
     dialled_at: Instant,
     membership: Membership,
     /// The nodes that can be coordinators, sorted: all live, connected members and this node, except those that are
     /// draining.
-    homes: Vec<NodeId>,
+    coordinators: Vec<NodeId>,
     /// Former members and when they left. Their inventories are kept for a while in case they return.
     departed: BTreeMap<NodeId, Instant>,
     /// Names of the other nodes, and the addresses at which they serve clients.
@@ -130,7 +130,7 @@ pub struct Cluster {
     /// The node assigned to each client that was set up through this node.
     placements: Placements,
     /// Connections on which the peer presented this node's own certificate.
-    reflections: Reflections,
+    self_connections: SelfConnections,
     /// Counts how often peers have reported a higher incarnation of this node than its current one.
     usurped: Counter,
     /// The remaining budget for sending member lists, in bytes.
@@ -144,22 +144,22 @@ pub struct Cluster {
     /// When the last `Head` was published.
     head_sent_at: Instant,
     heads: Heads,
-    mirrors: Mirrors,
-    ask_at: Instant,
+    replicas: InventoryReplicas,
+    request_at: Instant,
     /// When due inventory requests were last checked.
-    asked_at: Instant,
-    health: Health,
+    requested_at: Instant,
+    health: PeerHealth,
 
-    claims: Claims,
-    /// The lease requests held back after a start or a suspension, until `young_until` at the latest.
+    leases: Leases,
+    /// The lease requests held back after a start or a suspension, until `starting_until` at the latest.
     held: Vec<(Key, Option<NodeId>)>,
-    young_until: Instant,
+    starting_until: Instant,
     /// Whether this node has received a member list, or has found that its list matches a peer's.
     introduced: bool,
-    confirmations: Confirmations,
-    forgetting: Forgetting,
+    revalidations: Revalidations,
+    purges: Purges,
     uplink: Uplink,
-    left_alone: LeftAlone,
+    backoffs: Backoffs,
     replication: Replication,
     /// The objects that this node is copying, each with the node that requested the copy.
     copying: BTreeMap<Key, NodeId>,
@@ -167,7 +167,7 @@ pub struct Cluster {
     offers: BTreeMap<Key, copies::Offer>,
     names: Popularity<Vec<u8>>,
     /// The most requested packages on other nodes, with the time of each report.
-    tops: BTreeMap<NodeId, (Tops, Instant)>,
+    top_requests: BTreeMap<NodeId, (TopRequests, Instant)>,
 
     tick_at: Instant,
     ticks: u64,
@@ -184,7 +184,7 @@ impl Cluster {
         let mut random = Random::seeded(seed);
         let contact = Contact { node: own, incarnation, address: config.addresses.first().copied() };
         let membership = Membership::new(contact, Random::seeded(random.next()));
-        let mut dialling = Dialling::default();
+        let mut dialling = Dialler::default();
         config.seeds.iter().for_each(|seed| dialling.seed(now, *seed));
         let head = Head {
             node: own,
@@ -193,13 +193,13 @@ impl Cluster {
             sequence: 0,
             count: 0,
             load: 0,
-            room: 255,
+            free_space: 255,
             draining: false,
             bytes: 0,
         };
         // Peers receive the initial `Head` when they connect, so only later versions need to be gossiped.
         let mut heads = Heads::default();
-        heads.learn(now, head, 0);
+        heads.record(now, head, 0);
         let tick_at = now + random.jitter(TICK / 2);
         Self {
             own,
@@ -211,11 +211,11 @@ impl Cluster {
             dial_at: now,
             dialled_at: Instant::default(),
             membership,
-            homes: alloc::vec![own],
+            coordinators: alloc::vec![own],
             departed: BTreeMap::new(),
             profiles: BTreeMap::new(),
             placements: Placements::default(),
-            reflections: Reflections::default(),
+            self_connections: SelfConnections::default(),
             usurped: Counter::new(now),
             lists: members::LISTS_MAX,
             inventory: Inventory::new(incarnation),
@@ -223,23 +223,23 @@ impl Cluster {
             head_at: None,
             head_sent_at: now,
             heads,
-            mirrors: Mirrors::new(config.mirrors_bytes_max),
-            ask_at: now,
-            asked_at: Instant::default(),
-            health: Health::new(own),
-            claims: Claims::default(),
+            replicas: InventoryReplicas::new(config.mirrors_bytes_max),
+            request_at: now,
+            requested_at: Instant::default(),
+            health: PeerHealth::new(own),
+            leases: Leases::default(),
             held: Vec::new(),
-            young_until: now + YOUTH,
+            starting_until: now + STARTUP_GRACE,
             introduced: false,
-            confirmations: Confirmations::default(),
-            forgetting: Forgetting::default(),
+            revalidations: Revalidations::default(),
+            purges: Purges::default(),
             uplink: Uplink::default(),
-            left_alone: LeftAlone::default(),
+            backoffs: Backoffs::default(),
             replication: Replication::new(config.copies_max),
             copying: BTreeMap::new(),
             offers: BTreeMap::new(),
             names: Popularity::new(NAMES_MAX, NAME_HALF_LIFE),
-            tops: BTreeMap::new(),
+            top_requests: BTreeMap::new(),
             tick_at,
             ticks: 0,
             left: false,
@@ -255,11 +255,11 @@ impl Cluster {
         if self.left {
             return;
         }
-        if self.now.since(self.tick_at) > OVERSLEPT {
-            self.young_until = self.now + COMPOSURE;
+        if self.now.since(self.tick_at) > SUSPEND_THRESHOLD {
+            self.starting_until = self.now + RESUME_GRACE;
             self.introduced = false;
         }
-        self.take(input);
+        self.handle_input(input);
         self.advance();
     }
 
@@ -274,22 +274,22 @@ impl Cluster {
         let deadlines = [
             Some(self.tick_at),
             Some(self.dial_at),
-            Some(self.ask_at),
+            Some(self.request_at),
             self.head_at,
-            (!self.held.is_empty()).then_some(self.young_until),
+            (!self.held.is_empty()).then_some(self.starting_until),
             self.membership.deadline(),
             self.heads.deadline(),
-            self.claims.deadline(),
-            self.confirmations.deadline(),
-            self.forgetting.deadline(),
+            self.leases.deadline(),
+            self.revalidations.deadline(),
+            self.purges.deadline(),
             self.replication.deadline(),
         ];
         deadlines.into_iter().flatten().min().filter(|_| !self.left)
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         let now = self.now;
-        let scene = Scene { now, own: self.own, homes: &self.homes };
+        let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
         match input {
             Input::Tick => {}
             Input::Discovered { address, peer } => {
@@ -300,45 +300,45 @@ impl Cluster {
                 }
                 self.dial_soon();
             }
-            Input::Addresses(addresses) => self.moved(addresses),
+            Input::Addresses(addresses) => self.addresses_changed(addresses),
             Input::Connected { peer, connection, address, dialled } => {
                 self.connected(peer, connection, address, dialled);
             }
             Input::DialFailed(address) => self.dial_failed(address),
             Input::Disconnected { peer, connection } => {
                 if peer == self.own {
-                    self.lost_reflection(connection);
+                    self.self_disconnected(connection);
                 } else if self.peers.disconnected(peer, connection) {
-                    self.parted(peer);
+                    self.peer_disconnected(peer);
                 }
             }
             Input::Received { from, bytes } => self.receive(from, &bytes),
-            Input::Garbled(peer) => self.offended(peer, crate::output::Why::Malformed),
-            Input::Stored(key) => self.holding(key, true),
-            Input::Removed(key) => self.holding(key, false),
-            Input::Load { load, room, bytes } => self.loaded(load, room, bytes),
-            Input::UsesUplink(is_used) => self.uplink.used(is_used, self.peers.greeted(), &mut self.out),
-            Input::LeaveAlone { upstream, time } => {
-                self.left_alone.told(now, (upstream, time), self.peers.greeted(), &mut self.out);
+            Input::Garbled(peer) => self.report_violation(peer, crate::output::PeerFault::Malformed),
+            Input::Stored(key) => self.set_cached(key, true),
+            Input::Removed(key) => self.set_cached(key, false),
+            Input::Load { load, free_space, bytes } => self.set_load(load, free_space, bytes),
+            Input::UsesUplink(is_used) => self.uplink.set_in_use(is_used, self.peers.greeted(), &mut self.out),
+            Input::BackOff { upstream, time } => {
+                self.backoffs.start(now, (upstream, time), self.peers.greeted(), &mut self.out);
             }
             Input::Requested(key) => self.replication.requested(now, key, 1),
             Input::RequestedOften { key, times } => self.replication.requested(now, key, times),
             Input::RequestedName { name, amount } => self.requested_name(&name, amount),
-            Input::Claim { key, broken } => self.held.push((key, broken)),
-            Input::Progress(key) => self.claims.progressed(now, key),
-            Input::Ended { key, stored } => self.claims.ended(&scene, key, stored, &mut self.out),
-            Input::Confirm { key, age } => self.confirmations.confirm(&scene, key, age, &mut self.out),
-            Input::Confirmed { key, version, ago } => {
-                self.confirmations.confirmed(&scene, key, version, ago, &mut self.out);
+            Input::RequestLease { key, broken } => self.held.push((key, broken)),
+            Input::Progress(key) => self.leases.progressed(now, key),
+            Input::Ended { key, stored } => self.leases.ended(&context, key, stored, &mut self.out),
+            Input::QueryFreshness { key, age } => self.revalidations.query(&context, key, age, &mut self.out),
+            Input::Revalidated { key, version, ago } => {
+                self.revalidations.report(&context, key, version, ago, &mut self.out);
             }
-            Input::Forget { id, what, cause, answer } => {
+            Input::Purge { id, target: what, cause, response } => {
                 let peers: Vec<NodeId> = self.peers.greeted().collect();
                 let members = peers.iter().copied().filter(|peer| self.is_live(*peer)).collect();
-                self.forgetting.order(now, (id, what, cause), answer, (peers, members), &mut self.out);
+                self.purges.issue(now, (id, what, cause), response, (peers, members), &mut self.out);
             }
-            Input::Forgot { id, objects } => self.forgetting.followed(id, objects, &mut self.out),
-            Input::Asked(peer) => self.health.asked(now, peer),
-            Input::Answered { peer, outcome } => self.answered(peer, outcome),
+            Input::Purged { id, objects } => self.purges.report_applied(id, objects, &mut self.out),
+            Input::RequestStarted(peer) => self.health.request_started(now, peer),
+            Input::RequestFinished { peer, outcome } => self.record_outcome(peer, outcome),
             Input::Copied { key, done } => self.copied(key, done),
             Input::Drain(draining) => self.drain(draining),
             Input::Offer(key) => self.offer(key),
@@ -350,46 +350,46 @@ impl Cluster {
     fn advance(&mut self) {
         let now = self.now;
         let events = self.membership.advance(now);
-        self.digest(events);
-        self.claim();
-        let scene = Scene { now, own: self.own, homes: &self.homes };
-        self.claims.advance(&scene, &mut self.out);
-        self.confirmations.advance(now, &mut self.out);
-        self.forgetting.advance(now, &mut self.out);
-        let homes = &self.homes;
-        let home = |key| crate::rendezvous::home(key, homes.iter().copied());
-        self.replication.report(now, self.own, home, &mut self.out);
-        self.spread_news();
+        self.handle_membership_events(events);
+        self.send_lease_requests();
+        let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
+        self.leases.advance(&context, &mut self.out);
+        self.revalidations.advance(now, &mut self.out);
+        self.purges.advance(now, &mut self.out);
+        let coordinators = &self.coordinators;
+        let coordinator = |key| crate::rendezvous::coordinator(key, coordinators.iter().copied());
+        self.replication.report(now, self.own, coordinator, &mut self.out);
+        self.gossip();
         if now >= self.tick_at {
             self.tick();
         }
         if now >= self.dial_at {
             self.dial();
         }
-        if now >= self.ask_at {
-            self.ask();
+        if now >= self.request_at {
+            self.request_inventories();
         }
     }
 
     /// Sends the held lease requests to their coordinators, unless this node has not learned about the site yet.
-    fn claim(&mut self) {
-        if self.held.is_empty() || (self.is_young() && self.held.len() < HELD_MAX) {
+    fn send_lease_requests(&mut self) {
+        if self.held.is_empty() || (self.is_starting() && self.held.len() < HELD_MAX) {
             return;
         }
         for (key, broken) in core::mem::take(&mut self.held) {
             let holder = broken.is_none().then(|| self.holder_for(self.own, key)).flatten();
-            let scene = Scene { now: self.now, own: self.own, homes: &self.homes };
-            self.claims.claim(&scene, key, broken, holder, &mut self.out);
+            let context = LeaseContext { now: self.now, own: self.own, coordinators: &self.coordinators };
+            self.leases.request_lease(&context, key, broken, holder, &mut self.out);
         }
     }
 
     /// Returns whether this node has just started or resumed and is still waiting for the member list or a peer's
     /// inventory.
-    fn is_young(&self) -> bool {
-        if self.now >= self.young_until || !self.dialling.is_hopeful() {
+    fn is_starting(&self) -> bool {
+        if self.now >= self.starting_until || !self.dialling.has_untried_address() {
             return false;
         }
-        let unknown = |member: &NodeId| !self.peers.has_sent_head(*member) || !self.mirrors.is_current(*member);
+        let unknown = |member: &NodeId| !self.peers.has_sent_head(*member) || !self.replicas.is_current(*member);
         !self.introduced || self.membership.live().keys().any(unknown)
     }
 
@@ -399,13 +399,13 @@ impl Cluster {
         self.tick_at = now + TICK;
         self.ticks += 1;
         self.dial_at = now;
-        self.claims.tidy(now);
-        self.confirmations.tidy(now);
-        self.forgetting.tidy(now);
-        self.peers.tidy(now);
-        self.tidy_members();
-        self.tidy_reflections();
-        self.repeat_in_turn();
+        self.leases.expire(now);
+        self.revalidations.expire(now);
+        self.purges.expire(now);
+        self.peers.expire(now);
+        self.expire_members();
+        self.expire_self_connections();
+        self.repeat_to_next_peers();
         self.place_copies();
         self.retry_offers();
     }

@@ -24,7 +24,7 @@ const LATER_RETRY: Duration = Duration::from_secs(8);
 const PERSISTENT: u32 = 60;
 const LAST_RETRY: Duration = Duration::from_secs(60);
 /// A dial is considered failed if the driver reports no result within this time.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between dials to two addresses of one peer (RFC 8305, section 5). With simultaneous connections, the two
 /// sides could disagree about which is newest, and each would close the one that the other keeps.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -33,17 +33,17 @@ const OWN_MAX: usize = 64;
 /// An address is dropped if it has not been reported for this long and its peer is not connected.
 const STALE: Duration = Duration::from_secs(3600);
 /// The node with the higher ID waits this long before dialling, so that most pairs of nodes dial only once.
-const COURTESY: Duration = Duration::from_millis(400);
+const HIGHER_ID_DELAY: Duration = Duration::from_millis(400);
 
 /// If an address is due while its peer is connected, it is checked again after this time.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const RECHECK_DELAY: Duration = Duration::from_secs(60);
 
 /// The known addresses and their dial schedule.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Dialling {
+pub(crate) struct Dialler {
     candidates: BTreeMap<SocketAddr, Candidate>,
     /// The addresses of each peer.
-    homes: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
+    peer_addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     /// The unverified addresses, ordered by when they were last reported.
     unknown: Schedule<SocketAddr>,
     /// When each address is next dialled or checked.
@@ -58,7 +58,7 @@ struct Candidate {
     /// The node at this address, if known.
     peer: Option<NodeId>,
     /// Whether `peer` comes from a member or a certificate rather than from an unauthenticated announcement.
-    proven: bool,
+    verified: bool,
     /// Whether the address is configured as a seed. Seeds never expire.
     seed: bool,
     failures: u32,
@@ -66,7 +66,7 @@ struct Candidate {
     heard: Instant,
 }
 
-impl Dialling {
+impl Dialler {
     /// Adds a seed address from the configuration.
     pub(crate) fn seed(&mut self, now: Instant, address: SocketAddr) {
         self.put(address, Some(Candidate { seed: true, ..Candidate::new(now, None) }));
@@ -80,7 +80,7 @@ impl Dialling {
         let peer = peer.filter(|peer| *peer != own);
         if let Some(mut candidate) = self.candidates.get(&address).copied() {
             candidate.heard = now;
-            if !candidate.proven && peer.is_some() {
+            if !candidate.verified && peer.is_some() {
                 candidate.peer = peer;
             }
             // The address was announced again, so the node may be back. Retry soon.
@@ -93,31 +93,31 @@ impl Dialling {
         {
             self.put(stalest, None);
         }
-        let next = now + peer.map_or(Duration::ZERO, |peer| courtesy(own, peer));
+        let next = now + peer.map_or(Duration::ZERO, |peer| dial_delay(own, peer));
         self.put(address, Some(Candidate { next, ..Candidate::new(now, peer) }));
     }
 
     /// Adds an address of `peer` that a member has reported.
-    pub(crate) fn lives_at(&mut self, now: Instant, own: NodeId, peer: NodeId, address: SocketAddr) {
-        if self.own.contains(&address) || peer == own || !self.has_room(address) {
+    pub(crate) fn add_member_address(&mut self, now: Instant, own: NodeId, peer: NodeId, address: SocketAddr) {
+        if self.own.contains(&address) || peer == own || !self.has_capacity(address) {
             return;
         }
-        let next = now + courtesy(own, peer);
+        let next = now + dial_delay(own, peer);
         let known = self.candidates.get(&address).copied();
         let candidate = known.unwrap_or(Candidate { next, ..Candidate::new(now, None) });
-        self.put(address, Some(Candidate { peer: Some(peer), proven: true, heard: now, ..candidate }));
+        self.put(address, Some(Candidate { peer: Some(peer), verified: true, heard: now, ..candidate }));
     }
 
     /// Records a successful dial to `peer` at `address`.
     pub(crate) fn connected(&mut self, now: Instant, peer: NodeId, address: SocketAddr) {
         self.open.remove(&address);
-        if self.has_room(address) {
+        if self.has_capacity(address) {
             let seed = self.candidates.get(&address).is_some_and(|candidate| candidate.seed);
-            self.put(address, Some(Candidate { proven: true, seed, ..Candidate::new(now, Some(peer)) }));
+            self.put(address, Some(Candidate { verified: true, seed, ..Candidate::new(now, Some(peer)) }));
         }
     }
 
-    fn has_room(&self, address: SocketAddr) -> bool {
+    fn has_capacity(&self, address: SocketAddr) -> bool {
         self.candidates.len() < ADDRESSES_MAX || self.candidates.contains_key(&address)
     }
 
@@ -138,8 +138,8 @@ impl Dialling {
     }
 
     /// Resets the backoff for `peer`, which has just been reported alive.
-    pub(crate) fn hurry(&mut self, now: Instant, own: NodeId, peer: NodeId) {
-        let next = now + courtesy(own, peer);
+    pub(crate) fn reset_backoff(&mut self, now: Instant, own: NodeId, peer: NodeId) {
+        let next = now + dial_delay(own, peer);
         self.change_all(peer, |candidate| {
             candidate.failures = 0;
             candidate.next = candidate.next.min(next);
@@ -152,7 +152,7 @@ impl Dialling {
     }
 
     /// Records that `address` belongs to this node, so that it is not dialled again.
-    pub(crate) fn is_own(&mut self, address: SocketAddr) {
+    pub(crate) fn mark_own(&mut self, address: SocketAddr) {
         self.put(address, None);
         if self.own.len() < OWN_MAX {
             self.own.insert(address);
@@ -160,7 +160,7 @@ impl Dialling {
     }
 
     /// Drops stale addresses. Calling this occasionally is enough.
-    pub(crate) fn tidy(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
+    pub(crate) fn expire(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
         let stale = |candidate: &Candidate| {
             !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.heard) >= STALE
         };
@@ -169,13 +169,13 @@ impl Dialling {
     }
 
     /// Returns whether there is an address without a failed dial.
-    pub(crate) fn is_hopeful(&self) -> bool {
+    pub(crate) fn has_untried_address(&self) -> bool {
         self.candidates.values().any(|candidate| candidate.failures == 0)
     }
 
     /// Returns the known addresses of `peer`.
     pub(crate) fn addresses_of(&self, peer: NodeId) -> impl Iterator<Item = SocketAddr> {
-        self.homes.get(&peer).into_iter().flatten().copied()
+        self.peer_addresses.get(&peer).into_iter().flatten().copied()
     }
 
     /// Returns the addresses to dial now, and marks those dials as open.
@@ -192,11 +192,11 @@ impl Dialling {
         {
             let peer = self.candidates.get(&address).and_then(|candidate| candidate.peer);
             if peer.is_some_and(&connected) {
-                self.due.set(address, Some(now + LOOK_AGAIN));
+                self.due.set(address, Some(now + RECHECK_DELAY));
             } else if let Some(turn) = peer.and_then(|peer| self.next_attempt(now, peer)) {
                 self.due.set(address, Some(turn));
             } else {
-                self.open.insert(address, now + PATIENCE);
+                self.open.insert(address, now + TIMEOUT);
                 dials.push(address);
             }
         }
@@ -207,7 +207,7 @@ impl Dialling {
     fn next_attempt(&self, now: Instant, peer: NodeId) -> Option<Instant> {
         let is_its = |address: &SocketAddr| self.candidates.get(address).is_some_and(|known| known.peer == Some(peer));
         let left = self.open.iter().filter(|(address, _)| is_its(address)).map(|(_, until)| until.since(now)).max()?;
-        let wait = (left + ATTEMPT_DELAY).saturating_sub(PATIENCE);
+        let wait = (left + ATTEMPT_DELAY).saturating_sub(TIMEOUT);
         (!wait.is_zero()).then(|| now + wait)
     }
 
@@ -236,18 +236,18 @@ impl Dialling {
         let (before, peer) = (before.and_then(|before| before.peer), candidate.and_then(|candidate| candidate.peer));
         if before != peer {
             if let Some(before) = before
-                && let Some(addresses) = self.homes.get_mut(&before)
+                && let Some(addresses) = self.peer_addresses.get_mut(&before)
             {
                 addresses.remove(&address);
                 if addresses.is_empty() {
-                    self.homes.remove(&before);
+                    self.peer_addresses.remove(&before);
                 }
             }
             if let Some(peer) = peer {
-                self.homes.entry(peer).or_default().insert(address);
+                self.peer_addresses.entry(peer).or_default().insert(address);
             }
         }
-        let unknown = candidate.filter(|candidate| !candidate.proven && !candidate.seed);
+        let unknown = candidate.filter(|candidate| !candidate.verified && !candidate.seed);
         self.unknown.set(address, unknown.map(|candidate| candidate.heard));
         let is_open = self.open.contains_key(&address);
         self.due.set(address, candidate.filter(|_| !is_open).map(|candidate| candidate.next));
@@ -256,12 +256,12 @@ impl Dialling {
 
 impl Candidate {
     const fn new(now: Instant, peer: Option<NodeId>) -> Self {
-        Self { peer, proven: false, seed: false, failures: 0, next: now, heard: now }
+        Self { peer, verified: false, seed: false, failures: 0, next: now, heard: now }
     }
 }
 
-fn courtesy(own: NodeId, peer: NodeId) -> Duration {
-    if own.keeps_own_dial(peer) { Duration::ZERO } else { COURTESY }
+fn dial_delay(own: NodeId, peer: NodeId) -> Duration {
+    if own.keeps_own_dial(peer) { Duration::ZERO } else { HIGHER_ID_DELAY }
 }
 
 #[cfg(test)]
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_addresses_is_bounded_and_dialled_few_at_a_time() {
-        let mut dialling = Dialling::default();
+        let mut dialling = Dialler::default();
         (0..5000).for_each(|number| dialling.discovered(at(u64::from(number)), OWN, address(number), None));
         assert_eq!(dialling.candidates.len(), UNKNOWN_MAX);
         assert_eq!(dialling.due(at(5000), |_| false).len(), OPEN_MAX);
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn failed_dials_are_retried_indefinitely_with_bounded_delay() {
-        let (mut dialling, mut random) = (Dialling::default(), Random::seeded(1));
+        let (mut dialling, mut random) = (Dialler::default(), Random::seeded(1));
         dialling.discovered(at(0), OWN, address(1), None);
         let mut now = at(0);
         for _ in 0..100 {
@@ -303,9 +303,9 @@ mod tests {
 
     #[test]
     fn connected_peers_are_not_dialled() {
-        let (mut dialling, mut random) = (Dialling::default(), Random::seeded(1));
+        let (mut dialling, mut random) = (Dialler::default(), Random::seeded(1));
         let peer = NodeId([1; 16]);
-        dialling.lives_at(at(0), OWN, peer, address(1));
+        dialling.add_member_address(at(0), OWN, peer, address(1));
         assert!(dialling.addresses_of(peer).eq([address(1)]));
         assert!(dialling.due(at(0), |_| true).is_empty());
         assert!(dialling.due(at(9000), |_| false).is_empty(), "nothing was said of it");
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn dial_without_a_result_is_repeated() {
-        let mut dialling = Dialling::default();
+        let mut dialling = Dialler::default();
         (0..40).for_each(|number| dialling.discovered(at(0), OWN, address(number), None));
         let first = dialling.due(at(0), |_| false);
         assert_eq!((first.len(), dialling.deadline()), (OPEN_MAX, Some(at(10_000))));
@@ -330,32 +330,32 @@ mod tests {
 
     #[test]
     fn expired_address_is_removed_from_all_tables() {
-        let mut dialling = Dialling::default();
+        let mut dialling = Dialler::default();
         let peers = [1, 2].map(|peer| NodeId([peer; 16]));
-        dialling.lives_at(at(0), OWN, peers[0], address(1));
-        dialling.lives_at(at(0), OWN, peers[1], address(1));
+        dialling.add_member_address(at(0), OWN, peers[0], address(1));
+        dialling.add_member_address(at(0), OWN, peers[1], address(1));
         assert_eq!(dialling.addresses_of(peers[0]).count(), 0, "it has moved out");
-        dialling.tidy(at(0) + STALE, |_| false);
-        assert!(dialling.homes.is_empty() && dialling.deadline().is_none());
+        dialling.expire(at(0) + STALE, |_| false);
+        assert!(dialling.peer_addresses.is_empty() && dialling.deadline().is_none());
     }
 
     #[test]
     fn address_flood_keeps_seeds_and_skips_own_addresses() {
-        let mut dialling = Dialling::default();
+        let mut dialling = Dialler::default();
         dialling.seed(at(0), address(9999));
-        dialling.is_own(address(7));
+        dialling.mark_own(address(7));
         (0..5000).for_each(|number| {
             dialling.discovered(at(1), OWN, address(number), Some(NodeId([(number % 250) as u8 + 1; 16])));
         });
         assert_eq!(dialling.candidates.len(), UNKNOWN_MAX + 1);
         assert!(dialling.candidates.contains_key(&address(9999)) && !dialling.candidates.contains_key(&address(7)));
-        dialling.tidy(at(0) + STALE * 2, |_| false);
+        dialling.expire(at(0) + STALE * 2, |_| false);
         assert_eq!(dialling.candidates.len(), 1);
     }
 
     #[test]
     fn addresses_of_one_peer_are_staggered_until_one_connects() {
-        let (mut dialling, peer) = (Dialling::default(), NodeId([9; 16]));
+        let (mut dialling, peer) = (Dialler::default(), NodeId([9; 16]));
         (1..=3).for_each(|number| dialling.discovered(at(0), OWN, address(number), Some(peer)));
         assert_eq!(dialling.due(at(0), |_| false).len(), 1);
         assert_eq!(dialling.deadline(), Some(at(0) + ATTEMPT_DELAY));

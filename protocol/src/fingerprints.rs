@@ -13,7 +13,7 @@ use crate::random::mix;
 
 /// An approximate multiset of 64-bit hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table {
+pub struct FingerprintTable {
     geometry: Geometry,
     pages: Vec<Page>,
     len: usize,
@@ -50,7 +50,7 @@ impl Geometry {
     pub const BUCKETS_MAX: u16 = 4096;
 
     /// Returns a geometry for `count` keys with 50% headroom.
-    pub fn fitting(count: u64) -> Self {
+    pub fn for_count(count: u64) -> Self {
         let count = usize::try_from(count).unwrap_or(usize::MAX).max(64);
         let page_bits = (count / 1024).checked_ilog2().map_or(0, |bits| (bits + 1).min(u32::from(Self::PAGE_BITS_MAX)));
         let buckets = (count >> page_bits).div_ceil(LOAD_NEW).min(usize::from(Self::BUCKETS_MAX));
@@ -86,7 +86,7 @@ impl Geometry {
     }
 }
 
-impl Table {
+impl FingerprintTable {
     /// Creates an empty table. `geometry` must be valid.
     pub fn new(geometry: Geometry) -> Self {
         debug_assert!(geometry.is_valid(), "geometries from outside are checked at the wire");
@@ -144,7 +144,7 @@ impl Table {
     }
 
     /// Returns whether the table is too full to keep its false positive rate and should be replaced by a larger one.
-    pub const fn outgrown(&self) -> bool {
+    pub const fn is_overfull(&self) -> bool {
         self.len > self.geometry.pages() * self.geometry.buckets as usize * LOAD_MAX
     }
 
@@ -240,7 +240,7 @@ impl Page {
 }
 
 /// Returns the contribution of one hash to the checksum of its page.
-pub(crate) const fn share_of_sum(hash: u64) -> u64 {
+pub(crate) const fn checksum_term(hash: u64) -> u64 {
     mix(hash)
 }
 
@@ -251,8 +251,8 @@ mod tests {
     use super::*;
     use crate::random::Random;
 
-    fn filled(count: u64, random: &mut Random) -> (Table, Vec<u64>) {
-        let mut table = Table::new(Geometry::fitting(count));
+    fn filled(count: u64, random: &mut Random) -> (FingerprintTable, Vec<u64>) {
+        let mut table = FingerprintTable::new(Geometry::for_count(count));
         let hashes: Vec<u64> = (0..count).map(|_| random.next()).collect();
         assert!(hashes.iter().all(|hash| table.insert(*hash)));
         (table, hashes)
@@ -269,7 +269,7 @@ mod tests {
     fn full_table_keeps_the_false_positive_bound() {
         let mut random = Random::seeded(2);
         let (mut table, _) = filled(100_000, &mut random);
-        while !table.outgrown() {
+        while !table.is_overfull() {
             table.insert(random.next());
         }
         let wrong = (0..1_000_000).filter(|_| table.contains(random.next())).count();
@@ -279,12 +279,12 @@ mod tests {
     #[test]
     fn new_table_has_fifty_percent_headroom() {
         for count in [0, 1, 63, 64, 1000, 1024, 5000, 1_000_000] {
-            let geometry = Geometry::fitting(count);
+            let geometry = Geometry::for_count(count);
             assert!(geometry.is_valid());
-            let room = geometry.pages() * usize::from(geometry.buckets) * LOAD_MAX;
-            assert!(room as u64 >= count + count / 2, "{count}: {room}");
+            let free_space = geometry.pages() * usize::from(geometry.buckets) * LOAD_MAX;
+            assert!(free_space as u64 >= count + count / 2, "{count}: {free_space}");
         }
-        assert!(Geometry::fitting(u64::MAX).is_valid());
+        assert!(Geometry::for_count(u64::MAX).is_valid());
     }
 
     #[test]
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn full_bucket_refuses_inserts() {
-        let mut table = Table::new(Geometry::fitting(0));
+        let mut table = FingerprintTable::new(Geometry::for_count(0));
         let inserted = (0..1000).filter(|_| table.insert(42)).count();
         assert_eq!((inserted, table.len()), (255, 255));
     }
@@ -312,7 +312,7 @@ mod tests {
     proptest! {
         #[test]
         fn table_behaves_like_a_multiset(steps in prop::collection::vec((0u64..40, any::<bool>()), 0..300)) {
-            let mut table = Table::new(Geometry { page_bits: 2, buckets: 3 });
+            let mut table = FingerprintTable::new(Geometry { page_bits: 2, buckets: 3 });
             let mut model = alloc::collections::BTreeMap::<u64, usize>::new();
             for (number, add) in steps {
                 let hash = mix(number);
@@ -328,7 +328,7 @@ mod tests {
             prop_assert_eq!(table.len(), model.values().sum::<usize>());
             prop_assert!(model.iter().all(|(hash, count)| *count == 0 || table.contains(*hash)));
             // Inserting the same hashes in another order gives the same table.
-            let mut other = Table::new(table.geometry());
+            let mut other = FingerprintTable::new(table.geometry());
             for (hash, count) in model.iter().rev() {
                 (0..*count).for_each(|_| { other.insert(*hash); });
             }
@@ -347,7 +347,7 @@ mod tests {
         fn arbitrary_page_parts_do_not_panic(counts: Vec<u8>, remainders: Vec<u8>, hash: u64) {
             let geometry = Geometry { page_bits: 0, buckets: 4 };
             if let Some(page) = Page::from_parts(geometry, &counts, &remainders, 0) {
-                let mut table = Table::new(geometry);
+                let mut table = FingerprintTable::new(geometry);
                 table.replace(0, page);
                 table.insert(hash);
                 table.remove(hash);

@@ -12,7 +12,7 @@ use crate::message::{HEADS_MAX, Head, Message};
 use crate::outbox::Outbox;
 use crate::random::Random;
 use crate::time::Instant;
-use crate::wire::GrownFew;
+use crate::wire::ExtendedVec;
 
 /// The interval between gossip rounds.
 const ROUND: Duration = Duration::from_millis(200);
@@ -34,7 +34,7 @@ impl Heads {
     ///
     /// The first `Head` of a node is not gossiped. The node sends it directly to every peer, and at a cold start there
     /// would be one such update for every pair of nodes.
-    pub(crate) fn learn(&mut self, now: Instant, head: Head, members: usize) -> bool {
+    pub(crate) fn record(&mut self, now: Instant, head: Head, members: usize) -> bool {
         let known = self.newest.get(&head.node).map(|known| (known.epoch, known.beat));
         let news = known.is_none_or(|known| (head.epoch, head.beat) > known);
         if news {
@@ -74,7 +74,7 @@ impl Heads {
         freshest.sort_unstable_by_key(|(rounds, node)| (core::cmp::Reverse(*rounds), *node));
         freshest.truncate(HEADS_MAX);
         let message =
-            Message::Heads(GrownFew::of(freshest.iter().filter_map(|(_, node)| self.newest.get(node).copied())));
+            Message::Heads(ExtendedVec::of(freshest.iter().filter_map(|(_, node)| self.newest.get(node).copied())));
         for peer in random.pick(connected, FANOUT) {
             out.send(peer, message.clone());
         }
@@ -105,14 +105,14 @@ mod tests {
             sequence: 0,
             count: 0,
             load: 0,
-            room: 0,
+            free_space: 0,
             draining: false,
             bytes: 0,
         };
-        assert!(heads.learn(now, head, 9));
+        assert!(heads.record(now, head, 9));
         assert_eq!(heads.deadline(), None, "it has told everybody itself");
-        assert!(!heads.learn(now, head, 9));
-        assert!(heads.learn(now, Head { beat: 2, ..head }, 9));
+        assert!(!heads.record(now, head, 9));
+        assert!(heads.record(now, Head { beat: 2, ..head }, 9));
         let mut rounds = 0;
         while let Some(at) = heads.deadline() {
             heads.round(at, &[NodeId([2; 16])], &mut random, &mut out);

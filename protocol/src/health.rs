@@ -57,93 +57,93 @@ pub struct Source {
 }
 
 /// A peer whose penalty exceeds this is tried last. Penalties are in units of `REQUEST` and halve every minute.
-const DOUBTFUL: u32 = 4 * REQUEST;
+const PENALTY_THRESHOLD: u32 = 4 * REQUEST;
 /// How long a peer that sent corrupt data is excluded as a source.
-const BANISHMENT: Duration = Duration::from_secs(600);
+const BAN_DURATION: Duration = Duration::from_secs(600);
 /// A time to first byte below this carries no penalty.
-const PROMPT: Duration = Duration::from_millis(10);
+const FAST_FIRST_BYTE: Duration = Duration::from_millis(10);
 /// Latency measurements expire after this time, so that a slow peer is tried again.
-const SLOW_FOR: Duration = Duration::from_secs(30);
+const LATENCY_TTL: Duration = Duration::from_secs(30);
 /// The maximum number of sources in a plan.
 const SOURCES_MAX: usize = 8;
 
 /// The recent performance of all peers.
 #[derive(Clone, Debug)]
-pub(crate) struct Health {
+pub(crate) struct PeerHealth {
     own: NodeId,
-    peers: BTreeMap<NodeId, Conduct>,
+    peers: BTreeMap<NodeId, PeerStats>,
 }
 
 #[derive(Clone, Debug)]
-struct Conduct {
-    blame: Counter,
+struct PeerStats {
+    penalty: Counter,
     /// The number of this node's open requests to the peer.
     open: u32,
     busy_until: Instant,
-    banished_until: Instant,
+    banned_until: Instant,
     /// The smoothed time to first byte, and when it was last measured.
     first_byte: Option<(Duration, Instant)>,
 }
 
-impl Health {
+impl PeerHealth {
     pub(crate) const fn new(own: NodeId) -> Self {
         Self { own, peers: BTreeMap::new() }
     }
 
-    fn of(&mut self, now: Instant, peer: NodeId) -> &mut Conduct {
+    fn of(&mut self, now: Instant, peer: NodeId) -> &mut PeerStats {
         let default =
-            || Conduct { blame: Counter::new(now), open: 0, busy_until: now, banished_until: now, first_byte: None };
+            || PeerStats { penalty: Counter::new(now), open: 0, busy_until: now, banned_until: now, first_byte: None };
         self.peers.entry(peer).or_insert_with(default)
     }
 
-    pub(crate) fn asked(&mut self, now: Instant, peer: NodeId) {
+    pub(crate) fn request_started(&mut self, now: Instant, peer: NodeId) {
         self.of(now, peer).open += 1;
     }
 
-    pub(crate) fn answered(&mut self, now: Instant, peer: NodeId, outcome: Outcome) {
-        let conduct = self.of(now, peer);
-        conduct.open = conduct.open.saturating_sub(1);
+    pub(crate) fn request_finished(&mut self, now: Instant, peer: NodeId, outcome: Outcome) {
+        let stats = self.of(now, peer);
+        stats.open = stats.open.saturating_sub(1);
         match outcome {
             Outcome::Served(first) => {
-                let smooth = conduct.first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
-                conduct.first_byte = Some((smooth, now));
+                let smooth = stats.first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
+                stats.first_byte = Some((smooth, now));
             }
             // The penalty is small because fingerprints occasionally give false positives.
-            Outcome::NotHere => conduct.blame.add(now, REQUEST / 4),
-            Outcome::Busy => conduct.busy_until = now + Duration::from_secs(1),
-            Outcome::Stalled | Outcome::Broken => conduct.blame.add(now, 8 * REQUEST),
-            Outcome::Wrong => conduct.banished_until = now + BANISHMENT,
+            Outcome::NotHere => stats.penalty.add(now, REQUEST / 4),
+            Outcome::Busy => stats.busy_until = now + Duration::from_secs(1),
+            Outcome::Stalled | Outcome::Broken => stats.penalty.add(now, 8 * REQUEST),
+            Outcome::Wrong => stats.banned_until = now + BAN_DURATION,
         }
     }
 
     /// Penalises a peer after a failed dial or a lost connection.
     pub(crate) fn unreachable(&mut self, now: Instant, peer: NodeId) {
-        let conduct = self.of(now, peer);
-        conduct.open = 0;
-        conduct.blame.add(now, 8 * REQUEST);
+        let stats = self.of(now, peer);
+        stats.open = 0;
+        stats.penalty.add(now, 8 * REQUEST);
     }
 
     /// Clears the penalty of a peer that is reachable again.
     pub(crate) fn reachable(&mut self, now: Instant, peer: NodeId) {
-        self.of(now, peer).blame = Counter::new(now);
+        self.of(now, peer).penalty = Counter::new(now);
     }
 
     pub(crate) fn forget(&mut self, now: Instant, peer: NodeId) {
-        self.peers.retain(|id, conduct| *id != peer || conduct.banished_until > now);
+        self.peers.retain(|id, stats| *id != peer || stats.banned_until > now);
     }
 
-    pub(crate) fn is_banished(&self, now: Instant, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|conduct| conduct.banished_until > now)
+    pub(crate) fn is_banned(&self, now: Instant, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|stats| stats.banned_until > now)
     }
 
     /// Returns a sort key; smaller is better. Heavily penalised peers come last, and the others are ordered by expected
     /// response time. The tie-breaker depends on this node and `key`.
     pub(crate) fn rank(&self, now: Instant, peer: NodeId, load: u8, key: Key) -> (bool, u32, u64) {
-        let conduct = self.peers.get(&peer);
-        let doubtful = conduct.is_some_and(|conduct| conduct.blame.amount(now) > DOUBTFUL);
-        let busy = conduct.is_some_and(|conduct| conduct.busy_until > now);
-        let open = conduct.map_or(0, |conduct| conduct.open);
-        let slow = conduct.and_then(|conduct| conduct.first_byte(now)).map_or(0, slowness);
+        let stats = self.peers.get(&peer);
+        let doubtful = stats.is_some_and(|stats| stats.penalty.amount(now) > PENALTY_THRESHOLD);
+        let busy = stats.is_some_and(|stats| stats.busy_until > now);
+        let open = stats.map_or(0, |stats| stats.open);
+        let slow = stats.and_then(|stats| stats.first_byte(now)).map_or(0, latency_penalty);
         // Load counts in coarse steps, so that a tiny difference does not send every node to the same peer.
         let cost = u32::from(load) / 32 + open + slow + if busy { 8 } else { 0 };
         (doubtful, cost, affinity(peer, self.order(key)))
@@ -159,7 +159,7 @@ impl Health {
     /// Returns the best sources among `holders`, which yields each peer with its load.
     pub(crate) fn sources(&self, now: Instant, key: Key, holders: impl Iterator<Item = (NodeId, u8)>) -> Vec<Source> {
         let mut ranked: Vec<_> = holders
-            .filter(|(peer, _)| !self.is_banished(now, *peer))
+            .filter(|(peer, _)| !self.is_banned(now, *peer))
             .map(|(peer, load)| (self.rank(now, peer, load, key), peer))
             .collect();
         ranked.sort_unstable();
@@ -174,21 +174,20 @@ impl Health {
         if doubtful {
             return Duration::from_millis(50);
         }
-        let usual =
-            self.peers.get(&peer).and_then(|conduct| conduct.first_byte(now)).unwrap_or(Duration::from_millis(25));
+        let usual = self.peers.get(&peer).and_then(|stats| stats.first_byte(now)).unwrap_or(Duration::from_millis(25));
         (usual * 4).clamp(Duration::from_millis(100), Duration::from_millis(250))
     }
 }
 
-impl Conduct {
+impl PeerStats {
     fn first_byte(&self, now: Instant) -> Option<Duration> {
-        self.first_byte.filter(|(_, at)| now.since(*at) < SLOW_FOR).map(|(first, _)| first)
+        self.first_byte.filter(|(_, at)| now.since(*at) < LATENCY_TTL).map(|(first, _)| first)
     }
 }
 
 /// Returns the latency penalty, counted in open requests: one for each doubling of the time to first byte.
-fn slowness(first_byte: Duration) -> u32 {
-    let times = first_byte.as_micros() / PROMPT.as_micros();
+fn latency_penalty(first_byte: Duration) -> u32 {
+    let times = first_byte.as_micros() / FAST_FIRST_BYTE.as_micros();
     times.checked_ilog2().map_or(0, |doublings| doublings + 1)
 }
 
@@ -200,14 +199,14 @@ mod tests {
     const KEY: Key = Key([1; 16]);
     const OWN: NodeId = NodeId([99; 16]);
 
-    fn order(health: &Health, now: Instant, loads: &[(u8, u8)]) -> Vec<u8> {
+    fn order(health: &PeerHealth, now: Instant, loads: &[(u8, u8)]) -> Vec<u8> {
         let holders = loads.iter().map(|(node, load)| (NodeId([*node; 16]), *load));
         health.sources(now, KEY, holders).iter().map(|source| source.peer.0[0]).collect()
     }
 
     #[test]
     fn idle_peers_rank_first_and_unreachable_peers_last() {
-        let mut health = Health::new(OWN);
+        let mut health = PeerHealth::new(OWN);
         assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
         health.unreachable(NOW, NodeId([2; 16]));
         assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [3, 1, 2]);
@@ -217,25 +216,25 @@ mod tests {
 
     #[test]
     fn peer_that_sent_corrupt_data_is_temporarily_excluded() {
-        let mut health = Health::new(OWN);
-        health.answered(NOW, NodeId([1; 16]), Outcome::Wrong);
+        let mut health = PeerHealth::new(OWN);
+        health.request_finished(NOW, NodeId([1; 16]), Outcome::Wrong);
         health.forget(NOW, NodeId([1; 16]));
         assert_eq!(order(&health, NOW, &[(1, 0), (2, 255)]), [2]);
-        assert_eq!(order(&health, NOW + BANISHMENT, &[(1, 0), (2, 255)]), [1, 2]);
+        assert_eq!(order(&health, NOW + BAN_DURATION, &[(1, 0), (2, 255)]), [1, 2]);
     }
 
     #[test]
     fn open_requests_lower_the_rank_of_a_peer() {
-        let mut health = Health::new(OWN);
-        (0..3).for_each(|_| health.asked(NOW, NodeId([1; 16])));
+        let mut health = PeerHealth::new(OWN);
+        (0..3).for_each(|_| health.request_started(NOW, NodeId([1; 16])));
         assert_eq!(order(&health, NOW, &[(1, 0), (2, 40)]), [2, 1]);
-        (0..3).for_each(|_| health.answered(NOW, NodeId([1; 16]), Outcome::Served(Duration::from_millis(1))));
+        (0..3).for_each(|_| health.request_finished(NOW, NodeId([1; 16]), Outcome::Served(Duration::from_millis(1))));
         assert_eq!(order(&health, NOW, &[(1, 0), (2, 40)]), [1, 2]);
     }
 
     /// A model of one requesting node and four peers. Each peer has a fixed response time or never responds.
     struct Shop {
-        health: Health,
+        health: PeerHealth,
         took: [Duration; 4],
         shares: [u32; 4],
         /// The open requests, each with its end time, peer and outcome.
@@ -247,7 +246,7 @@ mod tests {
 
     impl Shop {
         fn new(took: [Duration; 4]) -> Self {
-            Self { health: Health::new(OWN), took, shares: [0; 4], open: Vec::new(), hedged: 0 }
+            Self { health: PeerHealth::new(OWN), took, shares: [0; 4], open: Vec::new(), hedged: 0 }
         }
 
         /// Requests a new key every `pause`. The peers always report a load of zero.
@@ -258,7 +257,8 @@ mod tests {
                 let (over, open) = self.open.iter().partition(|(at, ..)| *at <= now);
                 self.open = open;
                 let over: Vec<(Instant, u8, Outcome)> = over;
-                over.into_iter().for_each(|(_, peer, outcome)| self.health.answered(now, NodeId([peer; 16]), outcome));
+                over.into_iter()
+                    .for_each(|(_, peer, outcome)| self.health.request_finished(now, NodeId([peer; 16]), outcome));
                 number += 1;
                 self.ask(now, Key(NodeId::of_public_key(&number.to_le_bytes()).0));
                 now = now + pause;
@@ -269,7 +269,7 @@ mod tests {
             let mut at = now;
             for source in self.health.sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0))) {
                 let peer = source.peer.0[0];
-                self.health.asked(now, source.peer);
+                self.health.request_started(now, source.peer);
                 self.shares[usize::from(peer)] += 1;
                 let took = self.took[usize::from(peer)];
                 if took != NEVER {
@@ -329,8 +329,8 @@ mod tests {
     #[test]
     fn different_nodes_prefer_different_peers_for_the_same_key() {
         let mut shares = [0u32; 4];
-        for asker in 0..100u8 {
-            let health = Health::new(NodeId::of_public_key(&[asker]));
+        for requester in 0..100u8 {
+            let health = PeerHealth::new(NodeId::of_public_key(&[requester]));
             let first = health.sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0)))[0].peer;
             shares[usize::from(first.0[0])] += 1;
         }

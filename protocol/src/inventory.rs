@@ -6,10 +6,10 @@
 
 use alloc::collections::{BTreeSet, VecDeque};
 
-use crate::fingerprints::{Geometry, Page, share_of_sum};
+use crate::fingerprints::{Geometry, Page, checksum_term};
 use crate::identity::Incarnation;
-use crate::message::{Audit, CHANGES_MAX, Change, Delta, PageAnswer, REMAINDERS_MAX, Shape};
-use crate::wire::{Few, FewBytes};
+use crate::message::{Audit, CHANGES_MAX, Change, Delta, PageResponse, REMAINDERS_MAX, Shape};
+use crate::wire::{BoundedBytes, BoundedVec};
 
 /// The number of changes kept for peers that lag behind.
 const LOG_MAX: usize = 16 * 1024;
@@ -50,7 +50,7 @@ impl Inventory {
             if self.log.len() > LOG_MAX {
                 self.log.pop_front();
             }
-            self.sums[short as usize >> (usize::BITS - u32::from(Geometry::PAGE_BITS_MAX))] ^= share_of_sum(short);
+            self.sums[short as usize >> (usize::BITS - u32::from(Geometry::PAGE_BITS_MAX))] ^= checksum_term(short);
         }
         changed
     }
@@ -60,7 +60,7 @@ impl Inventory {
     }
 
     /// Starts a new epoch with the same contents, which makes peers copy the inventory again.
-    pub(crate) const fn live_again(&mut self, epoch: Incarnation) {
+    pub(crate) const fn start_new_epoch(&mut self, epoch: Incarnation) {
         self.epoch = epoch;
     }
 
@@ -83,16 +83,16 @@ impl Inventory {
         let missing = self.sequence.checked_sub(after).and_then(|missing| usize::try_from(missing).ok());
         let changes = match missing {
             Some(missing) if epoch == self.epoch && missing <= self.log.len() => {
-                Few::of(self.log.iter().skip(self.log.len() - missing).take(CHANGES_MAX).copied())
+                BoundedVec::of(self.log.iter().skip(self.log.len() - missing).take(CHANGES_MAX).copied())
             }
-            _ => Few::of([]),
+            _ => BoundedVec::of([]),
         };
         Delta { epoch: self.epoch, after, changes, last: self.sequence }
     }
 
     /// Returns one page in the shape that the peer requested, or `None` if the page does not exist or would not fit in
     /// a message.
-    pub(crate) fn page(&self, shape: Shape, index: u16) -> Option<PageAnswer> {
+    pub(crate) fn page(&self, shape: Shape, index: u16) -> Option<PageResponse> {
         let geometry = Geometry::from(shape);
         if !geometry.is_valid() || usize::from(index) >= geometry.pages() {
             return None;
@@ -104,13 +104,13 @@ impl Inventory {
         }
         let page = Page::of(geometry, self.held.range(first..=last).copied());
         let (counts, remainders, sum) = page.parts();
-        Some(PageAnswer {
+        Some(PageResponse {
             epoch: self.epoch,
             sequence: self.sequence,
             shape,
             index,
-            counts: FewBytes::of(counts),
-            remainders: FewBytes::of(&remainders),
+            counts: BoundedBytes::of(counts),
+            remainders: BoundedBytes::of(&remainders),
             sum,
         })
     }
@@ -119,7 +119,7 @@ impl Inventory {
     pub(crate) fn audit(&self, page_bits: u8) -> Option<Audit> {
         let each = self.sums.len().checked_shr(u32::from(page_bits)).filter(|each| *each > 0)?;
         let sums = self.sums.chunks(each).map(|chunk| chunk.iter().fold(0, |sum, share| sum ^ share));
-        Some(Audit { epoch: self.epoch, sequence: self.sequence, sums: Few::of(sums) })
+        Some(Audit { epoch: self.epoch, sequence: self.sequence, sums: BoundedVec::of(sums) })
     }
 }
 

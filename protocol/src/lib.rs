@@ -10,25 +10,25 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
-mod claims;
+mod backoff;
 mod cluster;
 mod dialling;
 pub mod fingerprints;
-mod forgetting;
 mod freshness;
 mod heads;
 mod health;
 mod identity;
 mod inventory;
-mod left_alone;
+mod leases;
 mod membership;
 pub mod message;
-mod mirrors;
 mod outbox;
 mod output;
 mod popularity;
+mod purge;
 mod random;
 pub mod rendezvous;
+mod replicas;
 mod replication;
 mod schedule;
 pub mod sources;
@@ -42,7 +42,7 @@ pub use cluster::{Cluster, Config, ConnectionId, Input, MemberStatus, Status};
 pub use health::{Outcome, Plan, Source};
 pub use identity::{Incarnation, Key, NodeId, Version};
 pub use message::Lane;
-pub use output::{Output, Why};
+pub use output::{Output, PeerFault};
 pub use popularity::REQUEST;
 pub use time::Instant;
 
@@ -59,12 +59,12 @@ mod tests {
         let words = ["std::", "Hash", "thread", "println"]
             .map(|word| format!("{word}{}", if word == "Hash" { "Map" } else { "" }));
         let mut files = 0;
-        let mut folders = std::vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
-        while let Some(folder) = folders.pop() {
-            for entry in folder.read_dir().unwrap() {
+        let mut dirs = std::vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
+        while let Some(dir) = dirs.pop() {
+            for entry in dir.read_dir().unwrap() {
                 let path = entry.unwrap().path();
                 if path.is_dir() {
-                    folders.push(path);
+                    dirs.push(path);
                     continue;
                 }
                 if path.extension().is_none_or(|extension| extension != "rs") || path.ends_with("tests.rs") {

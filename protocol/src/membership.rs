@@ -25,10 +25,10 @@ const PACKET_MAX: NonZeroUsize = NonZeroUsize::new(SWIM_MAX + IDS).expect("great
 const IDS: usize = 32;
 /// The maximum number of nodes remembered, including dead ones. Reports of further nodes are ignored.
 const KNOWN_MAX: usize = 4096;
-const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 const SUSPICION: Duration = Duration::from_millis(1100);
 /// A timer that fires this late indicates that this node was suspended.
-const OVERSLEPT: Duration = Duration::from_millis(700);
+const SUSPEND_THRESHOLD: Duration = Duration::from_millis(700);
 /// The maximum number of timers handled in one call.
 const TIMERS_AT_ONCE: usize = 64;
 
@@ -42,7 +42,7 @@ pub(crate) struct Contact {
 
 /// This node's current view of another node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Belief {
+pub(crate) struct MemberView {
     pub(crate) contact: Contact,
     pub(crate) refutations: u16,
     pub(crate) state: State,
@@ -59,7 +59,7 @@ pub(crate) enum Event {
 }
 
 /// A notification from foca.
-enum Noted {
+enum FocaEvent {
     Event(Event),
     /// A node has a new incarnation. foca does not report whether the old or the new incarnation is alive.
     Renamed(Contact),
@@ -68,7 +68,7 @@ enum Noted {
 /// The membership state machine.
 pub(crate) struct Membership {
     foca: Foca<Contact, PacketCodec, Random, NoCustomBroadcast>,
-    agenda: Agenda,
+    runtime: FocaRuntime,
     /// The peers that are connected but are not members yet.
     strangers: BTreeMap<NodeId, Contact>,
     /// When to send the next announcement to each peer in `strangers`.
@@ -80,11 +80,11 @@ pub(crate) struct Membership {
 
 /// The runtime for foca. It queues foca's packets and notifications in order, and holds its timers.
 #[derive(Default)]
-struct Agenda {
+struct FocaRuntime {
     now: Instant,
     timers: BTreeMap<(Instant, u64), Timer<Contact>>,
     next_timer: u64,
-    noted: Vec<Noted>,
+    noted: Vec<FocaEvent>,
     finding_out: bool,
 }
 
@@ -93,7 +93,7 @@ impl Membership {
         let foca = Foca::new(own, settings(), seed, PacketCodec);
         Self {
             foca,
-            agenda: Agenda::default(),
+            runtime: FocaRuntime::default(),
             strangers: BTreeMap::new(),
             announcements: Schedule::default(),
             live: BTreeMap::new(),
@@ -116,8 +116,8 @@ impl Membership {
     }
 
     /// Returns the state of every known node other than this one, including dead nodes.
-    pub(crate) fn beliefs(&self) -> impl Iterator<Item = Belief> {
-        self.foca.iter_membership_state().map(|member| Belief {
+    pub(crate) fn member_views(&self) -> impl Iterator<Item = MemberView> {
+        self.foca.iter_membership_state().map(|member| MemberView {
             contact: *member.id(),
             refutations: member.incarnation(),
             state: match member.state() {
@@ -131,7 +131,7 @@ impl Membership {
     /// Returns a checksum of the live members and their incarnations, including this node. Equal checksums indicate
     /// equal member lists.
     pub(crate) fn sum(&self) -> u64 {
-        self.sum ^ share_of_sum(self.own())
+        self.sum ^ checksum_term(self.own())
     }
 
     /// Returns the last known incarnation of a node, whether it is alive or dead.
@@ -143,7 +143,7 @@ impl Membership {
     }
 
     /// Starts sending announcements to a connected peer until it becomes a member.
-    pub(crate) fn met(&mut self, now: Instant, peer: Contact) {
+    pub(crate) fn peer_connected(&mut self, now: Instant, peer: Contact) {
         if self.live.get(&peer.node).is_none_or(|known| known.incarnation < peer.incarnation) {
             self.strangers.insert(peer.node, peer);
             self.announcements.set(peer.node, Some(now));
@@ -151,52 +151,52 @@ impl Membership {
     }
 
     /// Stops sending announcements to a peer.
-    pub(crate) fn parted(&mut self, peer: NodeId) {
+    pub(crate) fn peer_disconnected(&mut self, peer: NodeId) {
         self.strangers.remove(&peer);
         self.announcements.set(peer, None);
     }
 
     /// Merges a peer's view of the members. If `tell` is set, changes are also gossiped to other nodes.
-    pub(crate) fn believe(
+    pub(crate) fn merge(
         &mut self,
         now: Instant,
-        beliefs: impl IntoIterator<Item = Belief>,
+        views: impl IntoIterator<Item = MemberView>,
         tell: bool,
     ) -> Vec<Event> {
-        let mut room = KNOWN_MAX.saturating_sub(self.known());
+        let mut free_space = KNOWN_MAX.saturating_sub(self.known());
         let own = self.own().node;
         let mut news = Vec::new();
-        for belief in beliefs {
-            let node = belief.contact.node;
+        for view in views {
+            let node = view.contact.node;
             // Skip known entries. They make up most of a list, and foca does a linear search for each entry.
-            let alive = belief.state == State::Alive && belief.refutations == 0;
-            let known = self.live.get(&node).is_some_and(|live| live.incarnation == belief.contact.incarnation);
+            let alive = view.state == State::Alive && view.refutations == 0;
+            let known = self.live.get(&node).is_some_and(|live| live.incarnation == view.contact.incarnation);
             if alive && known {
                 continue;
             }
             let stranger = node != own && !self.live.contains_key(&node);
-            if stranger && room == 0 {
+            if stranger && free_space == 0 {
                 continue;
             }
-            room -= usize::from(stranger);
-            let state = match belief.state {
+            free_space -= usize::from(stranger);
+            let state = match view.state {
                 State::Alive => foca::State::Alive,
                 State::Suspect => foca::State::Suspect,
                 State::Down => foca::State::Down,
             };
-            news.push(foca::Member::new(belief.contact, belief.refutations, state));
+            news.push(foca::Member::new(view.contact, view.refutations, state));
         }
         if !news.is_empty() {
-            self.agenda.now = now;
+            self.runtime.now = now;
             // This fails only if a packet cannot be encoded, in which case there is nothing to undo.
-            let _ = self.foca.apply_many(news.into_iter(), tell, &mut self.agenda);
+            let _ = self.foca.apply_many(news.into_iter(), tell, &mut self.runtime);
         }
         self.events()
     }
 
     /// Handles a membership packet from a peer. Returns `None` if the packet is malformed.
     pub(crate) fn receive(&mut self, now: Instant, from: NodeId, packet: &[u8]) -> Option<Vec<Event>> {
-        self.agenda.now = now;
+        self.runtime.now = now;
         let mut whole = Vec::with_capacity(IDS + packet.len());
         whole.extend_from_slice(&from.0);
         whole.extend_from_slice(&self.own().node.0);
@@ -204,7 +204,7 @@ impl Membership {
         let known = self.known() < KNOWN_MAX || self.live.contains_key(&from);
         let sense = !known
             || !matches!(
-                self.foca.handle_data(&whole, &mut self.agenda),
+                self.foca.handle_data(&whole, &mut self.runtime),
                 Err(foca::Error::Decode(_) | foca::Error::MalformedPacket)
             );
         let events = self.events();
@@ -213,30 +213,30 @@ impl Membership {
 
     /// Switches to a higher incarnation, because peers consider the current one obsolete or this node's address has
     /// changed.
-    pub(crate) fn live_again(&mut self, now: Instant, contact: Contact) -> Vec<Event> {
-        self.agenda.now = now;
-        let _ = self.foca.change_identity(contact, &mut self.agenda);
-        self.agenda.noted.push(Noted::Event(Event::Rejoined(contact.incarnation)));
+    pub(crate) fn rejoin(&mut self, now: Instant, contact: Contact) -> Vec<Event> {
+        self.runtime.now = now;
+        let _ = self.foca.change_identity(contact, &mut self.runtime);
+        self.runtime.noted.push(FocaEvent::Event(Event::Rejoined(contact.incarnation)));
         self.events()
     }
 
     /// Notifies a few members that this node is leaving.
     pub(crate) fn leave(&mut self, now: Instant) -> Vec<Event> {
-        self.agenda.now = now;
-        let _ = self.foca.leave_cluster(&mut self.agenda);
+        self.runtime.now = now;
+        let _ = self.foca.leave_cluster(&mut self.runtime);
         self.events()
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let timer = self.agenda.timers.keys().next().map(|(at, _)| *at);
+        let timer = self.runtime.timers.keys().next().map(|(at, _)| *at);
         timer.into_iter().chain(self.announcements.next()).min()
     }
 
     /// Fires the timers and sends the announcements that are due.
     pub(crate) fn advance(&mut self, now: Instant) -> Vec<Event> {
-        self.agenda.now = now;
+        self.runtime.now = now;
         for _ in 0..TIMERS_AT_ONCE {
-            match self.agenda.timers.first_entry() {
+            match self.runtime.timers.first_entry() {
                 Some(entry) if entry.key().0 <= now => {
                     let ((due, _), timer) = entry.remove_entry();
                     self.fire(now.since(due), timer);
@@ -245,9 +245,9 @@ impl Membership {
             }
         }
         while let Some(peer) = self.announcements.pop(now) {
-            self.announcements.set(peer, Some(now + ANNOUNCE_EVERY));
+            self.announcements.set(peer, Some(now + ANNOUNCE_INTERVAL));
             if let Some(peer) = self.strangers.get(&peer) {
-                let _ = self.foca.announce(*peer, &mut self.agenda);
+                let _ = self.foca.announce(*peer, &mut self.runtime);
             }
         }
         self.events()
@@ -255,43 +255,43 @@ impl Membership {
 
     fn fire(&mut self, late: Duration, timer: Timer<Contact>) {
         let verdict = matches!(timer, Timer::ChangeSuspectToDown { .. });
-        if verdict && late > OVERSLEPT {
-            foca::Runtime::submit_after(&mut self.agenda, timer, SUSPICION);
+        if verdict && late > SUSPEND_THRESHOLD {
+            foca::Runtime::submit_after(&mut self.runtime, timer, SUSPICION);
             return;
         }
-        self.agenda.finding_out = verdict;
+        self.runtime.finding_out = verdict;
         // The only possible error is an incomplete probe after a suspension, and foca has already started the next
         // probe.
-        let _ = self.foca.handle_timer(timer, &mut self.agenda);
-        self.agenda.finding_out = false;
+        let _ = self.foca.handle_timer(timer, &mut self.runtime);
+        self.runtime.finding_out = false;
     }
 
     /// Updates `live` from foca's notifications and returns the resulting events.
     fn events(&mut self) -> Vec<Event> {
         let own = self.own().node;
-        if self.agenda.noted.iter().any(|noted| matches!(noted, Noted::Event(Event::Rejoined(_)))) {
+        if self.runtime.noted.iter().any(|noted| matches!(noted, FocaEvent::Event(Event::Rejoined(_)))) {
             // After an incarnation change, foca sends no probes until it receives a packet. Reactivate it, or a network
             // partition at that moment would never be detected.
-            let _ = self.foca.apply_many(core::iter::empty(), false, &mut self.agenda);
+            let _ = self.foca.apply_many(core::iter::empty(), false, &mut self.runtime);
         }
         let mut events = Vec::new();
-        for noted in core::mem::take(&mut self.agenda.noted) {
+        for noted in core::mem::take(&mut self.runtime.noted) {
             match noted {
                 // Ignore notifications about this node's own earlier incarnations.
-                Noted::Event(Event::Up(Contact { node, .. }) | Event::Down(node, _)) if node == own => {}
-                Noted::Event(event) => {
+                FocaEvent::Event(Event::Up(Contact { node, .. }) | Event::Down(node, _)) if node == own => {}
+                FocaEvent::Event(event) => {
                     self.keep_up(&event);
                     events.push(event);
                 }
                 // Only a live member needs events here. If a dead node comes alive, foca follows with an `Up`; if a
                 // live node's new incarnation is dead, it follows with a `Down`.
-                Noted::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
+                FocaEvent::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
                     for event in [Event::Down(new.node, false), Event::Up(new)] {
                         self.keep_up(&event);
                         events.push(event);
                     }
                 }
-                Noted::Renamed(_) => {}
+                FocaEvent::Renamed(_) => {}
             }
         }
         events
@@ -300,15 +300,15 @@ impl Membership {
     fn keep_up(&mut self, event: &Event) {
         let old = match event {
             Event::Up(contact) => {
-                self.parted(contact.node);
-                self.sum ^= share_of_sum(contact);
+                self.peer_disconnected(contact.node);
+                self.sum ^= checksum_term(contact);
                 self.live.insert(contact.node, *contact)
             }
             Event::Down(node, _) => self.live.remove(node),
             Event::Send(..) | Event::Rejoined(_) => None,
         };
         if let Some(old) = old {
-            self.sum ^= share_of_sum(&old);
+            self.sum ^= checksum_term(&old);
         }
     }
 }
@@ -330,7 +330,7 @@ fn settings() -> foca::Config {
     settings
 }
 
-fn share_of_sum(contact: &Contact) -> u64 {
+fn checksum_term(contact: &Contact) -> u64 {
     let (low, high) = contact.node.halves();
     mix(mix(low ^ mix(high)) ^ contact.incarnation.0)
 }
@@ -360,21 +360,21 @@ impl foca::Identity for Contact {
     }
 }
 
-impl foca::Runtime<Contact> for Agenda {
+impl foca::Runtime<Contact> for FocaRuntime {
     fn notify(&mut self, notification: Notification<'_, Contact>) {
         let event = match notification {
             Notification::MemberUp(contact) => Event::Up(*contact),
             Notification::MemberDown(contact) => Event::Down(contact.node, self.finding_out),
-            Notification::Rename(_, new) => return self.noted.push(Noted::Renamed(*new)),
+            Notification::Rename(_, new) => return self.noted.push(FocaEvent::Renamed(*new)),
             Notification::Rejoin(own) => Event::Rejoined(own.incarnation),
             Notification::Active | Notification::Idle | Notification::Defunct => return,
         };
-        self.noted.push(Noted::Event(event));
+        self.noted.push(FocaEvent::Event(event));
     }
 
     fn send_to(&mut self, to: Contact, data: &[u8]) {
         debug_assert!(data.len() >= IDS, "every packet begins with two ids");
-        self.noted.push(Noted::Event(Event::Send(to.node, data[IDS.min(data.len())..].to_vec())));
+        self.noted.push(FocaEvent::Event(Event::Send(to.node, data[IDS.min(data.len())..].to_vec())));
     }
 
     fn submit_after(&mut self, event: Timer<Contact>, after: Duration) {

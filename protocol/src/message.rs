@@ -2,7 +2,7 @@
 //!
 //! The number of a message kind and the order of its fields must never change. A later version can append fields, which
 //! older nodes ignore, and add kinds, which they skip. It must not change a field or add a variant to an enum. Use
-//! [`Later`] to append a field to a message, and [`GrownFew`] to append fields to the items of a list.
+//! [`Appended`] to append a field to a message, and [`ExtendedVec`] to append fields to the items of a list.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::fingerprints::Geometry;
 use crate::identity::{Incarnation, Key, NodeId, Version};
-use crate::wire::{self, BODY_MAX, Few, FewBytes, Grown, GrownFew, Header, Later, WireError, frame, split};
+use crate::wire::{
+    self, Appended, BODY_MAX, BoundedBytes, BoundedVec, Extended, ExtendedVec, Header, WireError, frame, split,
+};
 
 /// The protocol version that this code implements.
 pub const VERSION: u16 = 1;
@@ -29,17 +31,17 @@ pub struct Hello {
     /// The sender's current incarnation.
     pub incarnation: Incarnation,
     /// Addresses at which the sender can be reached, best first.
-    pub addresses: Few<SocketAddr, ADDRESSES_MAX>,
+    pub addresses: BoundedVec<SocketAddr, ADDRESSES_MAX>,
     /// The receiver's highest incarnation known to the sender, or zero. This lets the receiver detect that its wall
     /// clock has gone back.
     pub yours: Incarnation,
     /// A checksum of the sender's member list. If the receiver's checksum is equal, no list needs to be sent.
     pub members: u64,
     /// The sender's display name in UTF-8. Older senders omit this field.
-    pub name: Later<FewBytes<NODE_NAME_MAX>>,
+    pub name: Appended<BoundedBytes<NODE_NAME_MAX>>,
     /// The TCP port on which the sender serves clients, or zero if it is the port in `addresses`. Older senders omit
     /// this field.
-    pub client_port: Later<u16>,
+    pub client_port: Appended<u16>,
 }
 
 /// A summary of a node's state, which is gossiped whenever it changes.
@@ -58,7 +60,7 @@ pub struct Head {
     /// The node's load, from 0 (idle) to 255 (overloaded).
     pub load: u8,
     /// The free share of the node's cache, from 0 (full) to 255 (empty).
-    pub room: u8,
+    pub free_space: u8,
     /// Whether the node is about to leave and accepts no new work.
     pub draining: bool,
     /// The total size of the node's cached objects, in bytes. Older senders omit this field.
@@ -78,12 +80,12 @@ pub struct Member {
     /// Whether the member is alive, suspect or down.
     pub state: State,
     /// Addresses at which the member can be reached, best first.
-    pub addresses: Few<SocketAddr, ADDRESSES_MAX>,
+    pub addresses: BoundedVec<SocketAddr, ADDRESSES_MAX>,
     /// The member's newest status summary.
     pub head: Option<Head>,
     /// The member's [`Hello::name`]. Older senders omit this field.
     #[serde(skip)]
-    pub name: FewBytes<NODE_NAME_MAX>,
+    pub name: BoundedBytes<NODE_NAME_MAX>,
     /// The member's [`Hello::client_port`]. Older senders omit this field.
     #[serde(skip)]
     pub client_port: u16,
@@ -118,14 +120,14 @@ pub struct Delta {
     pub after: u64,
     /// Consecutive changes. If this is empty although `last` is greater than `after`, the log no longer reaches back
     /// that far and the receiver must request pages.
-    pub changes: Few<Change, CHANGES_MAX>,
+    pub changes: BoundedVec<Change, CHANGES_MAX>,
     /// The sequence number of the last change in the log.
     pub last: u64,
 }
 
 /// The response to [`Message::PageAsk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PageAnswer {
+pub struct PageResponse {
     /// The epoch of the log.
     pub epoch: Incarnation,
     /// The sequence number of the last change that the page reflects.
@@ -135,9 +137,9 @@ pub struct PageAnswer {
     /// The index of the page.
     pub index: u16,
     /// See [`crate::fingerprints::Page::from_parts`].
-    pub counts: FewBytes<{ Geometry::BUCKETS_MAX as usize }>,
+    pub counts: BoundedBytes<{ Geometry::BUCKETS_MAX as usize }>,
     /// See [`crate::fingerprints::Page::from_parts`].
-    pub remainders: FewBytes<REMAINDERS_MAX>,
+    pub remainders: BoundedBytes<REMAINDERS_MAX>,
     /// The checksum of the page.
     pub sum: u64,
 }
@@ -159,12 +161,12 @@ pub struct Audit {
     /// The sequence number of the last change that the checksums reflect.
     pub sequence: u64,
     /// The checksum of each page.
-    pub sums: Few<u64, 256>,
+    pub sums: BoundedVec<u64, 256>,
 }
 
 /// A coordinator's response to a request for a download lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum LeaseVerdict {
     /// The requester downloads the object from upstream on behalf of the site.
     Granted,
     /// The requester reads from the given node, which has the object or is downloading it.
@@ -198,24 +200,24 @@ pub struct Demand {
     pub amount: u32,
 }
 
-/// A request to purge objects. See [`crate::Input::Forget`].
+/// A request to purge objects. See [`crate::Input::Purge`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Forget {
+pub struct Purge {
     /// The ID of the purge. Purges are sent repeatedly, and the receiver ignores IDs that it already knows.
     pub id: u64,
     /// The time since the purge was issued, in milliseconds. Objects revalidated since then are kept.
     pub age: u64,
     /// The reason for the purge.
-    pub cause: Cause,
+    pub cause: PurgeCause,
     /// Whether the sender waits for [`Message::Forgot`].
-    pub answer: bool,
+    pub response: bool,
     /// The keys or URLs to purge.
-    pub what: What,
+    pub target: PurgeTarget,
 }
 
 /// The reason for a purge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Cause {
+pub enum PurgeCause {
     /// None of the object's upstreams has it any more. The object is kept if a repository still lists it.
     Gone,
     /// An operator requested the purge.
@@ -224,16 +226,16 @@ pub enum Cause {
 
 /// The target of a purge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum What {
+pub enum PurgeTarget {
     /// The keys of one object.
-    Keys(Few<Key, NAMES_MAX>),
+    Keys(BoundedVec<Key, NAMES_MAX>),
     /// Every URL with this UTF-8 prefix, which must include at least `http://HOST/`.
-    Below(FewBytes<BELOW_MAX>),
+    Below(BoundedBytes<PREFIX_MAX>),
 }
 
-impl What {
+impl PurgeTarget {
     /// Returns whether the target is valid: it must have at least one key, or a prefix that includes a host.
-    pub fn is_sensible(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         match self {
             Self::Keys(keys) => !keys.is_empty(),
             Self::Below(prefix) => core::str::from_utf8(prefix)
@@ -245,7 +247,7 @@ impl What {
     }
 
     /// Returns whether the target matches an object with these keys and this URL.
-    pub(crate) fn concerns(&self, names: &[Key], url: &str) -> bool {
+    pub(crate) fn matches(&self, names: &[Key], url: &str) -> bool {
         match self {
             Self::Keys(keys) => keys.iter().any(|key| names.contains(key)),
             Self::Below(prefix) => url.as_bytes().starts_with(prefix),
@@ -257,18 +259,18 @@ impl What {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameDemand {
     /// The package name in UTF-8.
-    pub name: FewBytes<NAME_MAX>,
+    pub name: BoundedBytes<NAME_MAX>,
     /// The decayed request count, in units of 1/256 request.
     pub amount: u32,
 }
 
 /// The most requested objects and packages on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tops {
+pub struct TopRequests {
     /// The objects, most requested first.
-    pub objects: Few<Demand, TOPS_MAX>,
+    pub objects: BoundedVec<Demand, TOPS_MAX>,
     /// The package names, most requested first.
-    pub names: Few<NameDemand, TOPS_MAX>,
+    pub names: BoundedVec<NameDemand, TOPS_MAX>,
 }
 
 /// The maximum number of addresses advertised for one node.
@@ -290,14 +292,14 @@ pub const REMAINDERS_MAX: usize = 56 * 1024;
 pub const KEYS_MAX: usize = 256;
 /// The maximum number of entries in one demand report.
 pub const DEMANDS_MAX: usize = 256;
-/// The maximum number of entries in each list of `Tops`.
+/// The maximum number of entries in each list of `TopRequests`.
 pub const TOPS_MAX: usize = 16;
 /// The maximum length of a package name, in bytes. Longer names are truncated.
 pub const NAME_MAX: usize = 64;
 /// The maximum number of keys in one purge.
 pub const NAMES_MAX: usize = 8;
 /// The maximum length of the URL prefix in a purge, in bytes.
-pub const BELOW_MAX: usize = 2048;
+pub const PREFIX_MAX: usize = 2048;
 /// The maximum size of a membership packet, in bytes.
 pub const SWIM_MAX: usize = 1068;
 
@@ -308,11 +310,11 @@ pub enum Message {
     /// The first message on a connection.
     Hello(Hello),
     /// A packet of the membership protocol.
-    Swim(FewBytes<SWIM_MAX>),
+    Swim(BoundedBytes<SWIM_MAX>),
     /// The sender's member list, or a part of it.
-    Members(GrownFew<Member, MEMBERS_MAX>),
+    Members(ExtendedVec<Member, MEMBERS_MAX>),
     /// Status summaries of the sender or of other nodes.
-    Heads(GrownFew<Head, HEADS_MAX>),
+    Heads(ExtendedVec<Head, HEADS_MAX>),
     /// Requests the receiver's inventory changes in the given epoch after the given sequence number.
     Pull(Incarnation, u64),
     /// The response to `Pull`.
@@ -320,7 +322,7 @@ pub enum Message {
     /// Requests a page of the receiver's inventory.
     PageAsk(Shape, u16),
     /// The response to `PageAsk`.
-    Page(PageAnswer),
+    Page(PageResponse),
     /// Requests the checksums of all inventory pages. The value is the base-2 logarithm of the number of pages.
     AuditAsk(u8),
     /// The response to `AuditAsk`.
@@ -328,9 +330,9 @@ pub enum Message {
     /// Requests a download lease from the key's coordinator. The optional node is a source that failed.
     Claim(Key, Option<NodeId>),
     /// The response to `Claim`.
-    Verdict(Key, Verdict),
+    Verdict(Key, LeaseVerdict),
     /// Renews the sender's download leases. A new coordinator also learns of running downloads from this message.
-    Renew(Few<Key, KEYS_MAX>),
+    Renew(BoundedVec<Key, KEYS_MAX>),
     /// Reports that the sender's download has ended, and whether the object is now in its cache.
     Ended(Key, bool),
     /// Asks the key's coordinator whether the key was revalidated within the given number of milliseconds.
@@ -340,18 +342,18 @@ pub enum Message {
     /// Reports a revalidation: upstream's version (`None` on failure), and the milliseconds since the request was sent.
     Confirmed(Key, Option<Version>, u32),
     /// The sender's request counts since its last report, for keys that the receiver coordinates.
-    Demands(Few<Demand, DEMANDS_MAX>),
+    Demands(BoundedVec<Demand, DEMANDS_MAX>),
     /// Asks the receiver to copy an object from the given node.
     Copy(Key, NodeId),
     /// The response to `Copy`: whether the sender now has the object.
     Copied(Key, bool),
     /// The most requested objects and packages on the sender.
-    Tops(Tops),
+    Tops(TopRequests),
     /// Announces that the sender is leaving the site.
     Bye(Incarnation),
     /// Asks the receiver to purge objects.
-    Forget(Forget),
-    /// The response to `Forget`: the ID of the purge and the number of removed objects.
+    Forget(Purge),
+    /// The response to `Purge`: the ID of the purge and the number of removed objects.
     Forgot(u64, u64),
     /// Whether the sender is downloading from upstream under the site's bandwidth limit. Peers assume false until they
     /// receive this message.
@@ -485,29 +487,29 @@ fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, WireError> {
     postcard::take_from_bytes(body).map(|(fields, _)| fields).map_err(|_| WireError::BadBody)
 }
 
-impl Grown for Head {
+impl Extended for Head {
     type More = u64;
 
-    fn more(&self) -> u64 {
+    fn extension(&self) -> u64 {
         self.bytes
     }
 
-    fn grow(&mut self, bytes: u64) {
+    fn set_extension(&mut self, bytes: u64) {
         self.bytes = bytes;
     }
 }
 
 /// The fields appended to [`Member`]: `Head::bytes`, the display name and the client port.
-type MoreOfMember = (u64, FewBytes<NODE_NAME_MAX>, u16);
+type MemberExtension = (u64, BoundedBytes<NODE_NAME_MAX>, u16);
 
-impl Grown for Member {
-    type More = MoreOfMember;
+impl Extended for Member {
+    type More = MemberExtension;
 
-    fn more(&self) -> MoreOfMember {
+    fn extension(&self) -> MemberExtension {
         (self.head.map_or(0, |head| head.bytes), self.name.clone(), self.client_port)
     }
 
-    fn grow(&mut self, (bytes, name, client_port): MoreOfMember) {
+    fn set_extension(&mut self, (bytes, name, client_port): MemberExtension) {
         if let Some(head) = &mut self.head {
             head.bytes = bytes;
         }

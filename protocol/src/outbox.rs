@@ -4,7 +4,7 @@ use alloc::collections::VecDeque;
 
 use crate::identity::NodeId;
 use crate::message::{Lane, Message};
-use crate::output::{Output, Why};
+use crate::output::{Output, PeerFault};
 
 /// The outputs that the driver has not polled yet.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl Outbox {
         self.push(Output::Send { to, frame: message.encode(), lane: Lane::Stream });
     }
 
-    pub(crate) fn misbehaved(&mut self, peer: NodeId, why: Why) {
+    pub(crate) fn misbehaved(&mut self, peer: NodeId, why: PeerFault) {
         self.push(Output::Misbehaved { peer, why });
     }
 

@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use crate::cluster::ConnectionId;
 use crate::identity::{Incarnation, Key, NodeId, Version};
-use crate::message::{Cause, Lane, What};
+use crate::message::{Lane, PurgeCause, PurgeTarget};
 
 /// An action for the driver to perform, or a notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum Output {
         /// The connection to close. A peer can briefly have more than one.
         connection: ConnectionId,
         /// The reason, for the log.
-        why: Why,
+        why: PeerFault,
     },
     /// A node has become a live member of the site.
     MemberUp {
@@ -48,7 +48,7 @@ pub enum Output {
     Rejoined(Incarnation),
     /// Another node uses this node's identity. The private key was copied, and one of the two nodes needs a new key.
     DuplicateIdentity,
-    /// Response to [`crate::Input::Claim`]: download the object from upstream.
+    /// Response to [`crate::Input::RequestLease`]: download the object from upstream.
     Granted {
         /// The key of the object.
         key: Key,
@@ -56,17 +56,17 @@ pub enum Output {
         /// one.
         shared: bool,
     },
-    /// Response to [`crate::Input::Claim`]: read the object from a peer that has it or is downloading it.
+    /// Response to [`crate::Input::RequestLease`]: read the object from a peer that has it or is downloading it.
     Follow {
         /// The key of the object.
         key: Key,
         /// The peer to read from.
         peer: NodeId,
     },
-    /// Response to [`crate::Input::Confirm`]: revalidate the key with upstream, then report
-    /// [`crate::Input::Confirmed`].
-    AskUpstream(Key),
-    /// Response to [`crate::Input::Confirm`]: a node has recently revalidated the key with upstream.
+    /// Response to [`crate::Input::QueryFreshness`]: revalidate the key with upstream, then report
+    /// [`crate::Input::Revalidated`].
+    Revalidate(Key),
+    /// Response to [`crate::Input::QueryFreshness`]: a node has recently revalidated the key with upstream.
     Fresh {
         /// The revalidated key.
         key: Key,
@@ -92,19 +92,20 @@ pub enum Output {
         to: Option<NodeId>,
     },
     /// Purge the matching objects unless they were revalidated after the purge was issued, then report
-    /// [`crate::Input::Forgot`]. If the cause is [`Cause::Gone`], keep objects that a served repository still lists.
-    Forget {
+    /// [`crate::Input::Purged`]. If the cause is [`PurgeCause::Gone`], keep objects that a served repository still
+    /// lists.
+    Purge {
         /// The ID of the purge.
         id: u64,
         /// The keys or URLs to purge.
-        what: What,
+        target: PurgeTarget,
         /// The reason for the purge.
-        cause: Cause,
+        cause: PurgeCause,
         /// The time since the purge was issued.
         age: Duration,
     },
-    /// Response to [`crate::Input::Forget`]: the combined result of the purge on the other nodes.
-    Forgotten {
+    /// Response to [`crate::Input::Purge`]: the combined result of the purge on the other nodes.
+    PurgeFinished {
         /// The ID of the purge.
         id: u64,
         /// The total number of objects that the other nodes removed.
@@ -119,14 +120,14 @@ pub enum Output {
         /// The offending peer.
         peer: NodeId,
         /// The kind of misbehaviour.
-        why: Why,
+        why: PeerFault,
     },
 }
 
 /// A fault of a peer, or the reason for closing a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Why {
+pub enum PeerFault {
     /// The peer sent bytes that are not a valid message.
     Malformed,
     /// The peer sent an invalid membership packet.
@@ -138,7 +139,7 @@ pub enum Why {
     /// The peer supports no protocol version that this node understands.
     Version,
     /// The peer misbehaved repeatedly and is temporarily banned.
-    PutAside,
+    Banned,
     /// The peer exceeded its message rate limit.
     Flood,
     /// The peer did not send its `Hello` in time.
@@ -146,12 +147,12 @@ pub enum Why {
     /// There is another connection to the same peer.
     Spare,
     /// The peer is this node itself, or a node with a copy of its private key.
-    Myself,
+    SelfConnection,
     /// There are too many connections.
     TooMany,
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for PeerFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Malformed => "it sent data that is not a valid message",
@@ -159,11 +160,11 @@ impl fmt::Display for Why {
             Self::Inventory => "its inventory is inconsistent",
             Self::WrongBytes => "it sent object data that does not match the digest",
             Self::Version => "it supports no protocol version that this node supports",
-            Self::PutAside => "it violated the protocol repeatedly",
+            Self::Banned => "it violated the protocol repeatedly",
             Self::Flood => "it sent excessive traffic",
             Self::Silent => "it did not complete the handshake in time",
             Self::Spare => "another connection to this peer already exists",
-            Self::Myself => "the address belongs to this node itself",
+            Self::SelfConnection => "the address belongs to this node itself",
             Self::TooMany => "there are too many connections",
         })
     }

@@ -68,7 +68,7 @@ impl<K: Ord + Clone> Popularity<K> {
 
     pub(crate) fn add(&mut self, now: Instant, key: K, amount: u32) {
         if self.counters.len() >= self.capacity && !self.counters.contains_key(&key) {
-            self.forget_least(now);
+            self.evict_least_requested(now);
         }
         self.counters.entry(key).or_insert_with(|| Counter::new(now)).add_over(self.half_life, now, amount);
     }
@@ -91,7 +91,7 @@ impl<K: Ord + Clone> Popularity<K> {
     }
 
     /// Drops the least requested quarter of the counters at once, to amortise the cost of selecting them.
-    fn forget_least(&mut self, now: Instant) {
+    fn evict_least_requested(&mut self, now: Instant) {
         let half_life = self.half_life;
         let mut amounts: Vec<u32> = self.counters.values().map(|it| it.amount_over(half_life, now)).collect();
         let quarter = amounts.len() / 4;

@@ -7,7 +7,7 @@ use crate::identity::{Key, NodeId, affinity};
 
 /// Returns the coordinator for `key` among `members`, and the deputy that takes over if the coordinator is gone. Either
 /// is `None` if there are too few members.
-pub fn home_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId>) -> (Option<NodeId>, Option<NodeId>) {
+pub fn coordinator_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId>) -> (Option<NodeId>, Option<NodeId>) {
     let (mut first, mut second) = (None, None);
     for member in members {
         let entry = Some((affinity(member, key), member));
@@ -22,8 +22,8 @@ pub fn home_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId>) -> (
 }
 
 /// Returns the coordinator for `key` among `members`.
-pub fn home(key: Key, members: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
-    home_and_deputy(key, members).0
+pub fn coordinator(key: Key, members: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
+    coordinator_and_deputy(key, members).0
 }
 
 #[cfg(test)]
@@ -44,9 +44,9 @@ mod tests {
     #[test]
     fn choice_of_coordinator_is_stable_across_versions() {
         let nodes: Vec<_> = (0..10).map(node).collect();
-        let homes: Vec<_> = (0..12).map(|k| home(key(k), nodes.iter().copied())).collect();
+        let coordinators: Vec<_> = (0..12).map(|k| coordinator(key(k), nodes.iter().copied())).collect();
         let places: Vec<_> =
-            homes.iter().map(|home| nodes.iter().position(|node| Some(*node) == *home).unwrap()).collect();
+            coordinators.iter().map(|home| nodes.iter().position(|node| Some(*node) == *home).unwrap()).collect();
         assert_eq!(places, [4, 2, 6, 9, 3, 0, 3, 7, 3, 1, 9, 1]);
     }
 
@@ -54,10 +54,10 @@ mod tests {
     fn deputy_becomes_coordinator_when_the_coordinator_leaves() {
         let nodes: Vec<_> = (0..10).map(node).collect();
         for k in 0..200 {
-            let (first, second) = home_and_deputy(key(k), nodes.iter().copied());
+            let (first, second) = coordinator_and_deputy(key(k), nodes.iter().copied());
             assert_ne!(first, second);
             let rest = nodes.iter().copied().filter(|node| Some(*node) != first);
-            assert_eq!(home(key(k), rest), second);
+            assert_eq!(coordinator(key(k), rest), second);
         }
     }
 
@@ -66,14 +66,14 @@ mod tests {
         let nodes: Vec<_> = (0..10).map(node).collect();
         let mut counts = BTreeMap::new();
         for k in 0..10_000 {
-            *counts.entry(home(key(k), nodes.iter().copied())).or_insert(0) += 1;
+            *counts.entry(coordinator(key(k), nodes.iter().copied())).or_insert(0) += 1;
         }
         assert!(counts.values().all(|count| (850..1150).contains(count)), "{counts:?}");
     }
 
     #[test]
     fn too_few_members_give_no_coordinator_or_deputy() {
-        assert_eq!(home_and_deputy(key(1), []), (None, None));
-        assert_eq!(home_and_deputy(key(1), [node(1)]), (Some(node(1)), None));
+        assert_eq!(coordinator_and_deputy(key(1), []), (None, None));
+        assert_eq!(coordinator_and_deputy(key(1), [node(1)]), (Some(node(1)), None));
     }
 }

@@ -10,21 +10,21 @@ use crate::message::{DEMANDS_MAX, Demand, Message};
 use crate::outbox::Outbox;
 use crate::popularity::{HALF_LIFE, Popularity, REQUEST};
 use crate::time::Instant;
-use crate::wire::Few;
+use crate::wire::BoundedVec;
 
 /// Maximum number of keys whose demand a node tracks or reports.
 const KEYS_MAX: usize = 8192;
 /// Reports are sent this often.
-const REPORT_EVERY: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The demand that triggers a second copy. Twenty requests spread over a minute decay to about fourteen, which exceeds
 /// it.
 const SECOND_COPY: u32 = 12 * REQUEST;
 /// Each further copy requires this many times the demand of the previous one.
 const STEP: u32 = 10;
 /// A copy that has not been made within this time can be assigned again.
-const COPY_PATIENCE: Duration = Duration::from_secs(30);
+const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a new copy to appear in its holder's inventory.
-const SETTLE: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// After a node refuses a copy, the coordinator waits this long before it requests the same copy from that node again.
 /// The pause doubles with each further refusal.
 const PAUSE_MIN: Duration = Duration::from_secs(10);
@@ -63,10 +63,10 @@ struct Refusal {
 
 /// A node that could hold a copy.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct CopyTarget {
     pub(crate) node: NodeId,
     pub(crate) load: u8,
-    pub(crate) room: u8,
+    pub(crate) free_space: u8,
     pub(crate) holds: bool,
     /// Whether the node can accept a copy. A draining or unhealthy node cannot.
     pub(crate) takes: bool,
@@ -96,7 +96,7 @@ impl Replication {
     /// Adds `news` to the unreported demand for `key`, and schedules a report.
     fn note(&mut self, now: Instant, key: Key, news: u32) {
         if self.unreported.is_empty() {
-            self.report_at = now + REPORT_EVERY;
+            self.report_at = now + REPORT_INTERVAL;
         }
         if self.unreported.len() < KEYS_MAX || self.unreported.contains_key(&key) {
             let amount = self.unreported.entry(key).or_default();
@@ -121,28 +121,34 @@ impl Replication {
     }
 
     /// Sends the unreported demand to the coordinators if a report is due.
-    pub(crate) fn report(&mut self, now: Instant, own: NodeId, home: impl Fn(Key) -> Option<NodeId>, out: &mut Outbox) {
+    pub(crate) fn report(
+        &mut self,
+        now: Instant,
+        own: NodeId,
+        coordinator: impl Fn(Key) -> Option<NodeId>,
+        out: &mut Outbox,
+    ) {
         if self.unreported.is_empty() || now < self.report_at {
             return;
         }
         let mut reports: BTreeMap<NodeId, Vec<Demand>> = BTreeMap::new();
         for (key, news) in core::mem::take(&mut self.unreported) {
-            let Some(home) = home(key) else { continue };
-            let before = self.told.insert(key, home);
-            let amount = if before == Some(home) { news } else { self.local.amount(now, &key).max(news) };
-            reports.entry(home).or_default().push(Demand { key, amount });
+            let Some(coordinator) = coordinator(key) else { continue };
+            let before = self.told.insert(key, coordinator);
+            let amount = if before == Some(coordinator) { news } else { self.local.amount(now, &key).max(news) };
+            reports.entry(coordinator).or_default().push(Demand { key, amount });
         }
         if self.told.len() > KEYS_MAX {
             let local = &self.local;
             self.told.retain(|key, _| local.amount(now, key) > REQUEST);
         }
-        for (home, demands) in reports {
-            if home == own {
+        for (coordinator, demands) in reports {
+            if coordinator == own {
                 self.reported(now, &demands);
                 continue;
             }
             for some in demands.chunks(DEMANDS_MAX) {
-                out.send(home, Message::Demands(Few::of(some.iter().copied())));
+                out.send(coordinator, Message::Demands(BoundedVec::of(some.iter().copied())));
             }
         }
     }
@@ -153,8 +159,8 @@ impl Replication {
         &mut self,
         now: Instant,
         own: NodeId,
-        is_home: impl Fn(Key) -> bool,
-        places: impl Fn(Key) -> Vec<Place>,
+        is_coordinator: impl Fn(Key) -> bool,
+        places: impl Fn(Key) -> Vec<CopyTarget>,
     ) -> Vec<(NodeId, Key, NodeId)> {
         self.open.retain(|_, (_, until)| now < *until);
         self.refusals.retain(|_, refusal| now < refusal.until + PAUSE_MAX);
@@ -163,7 +169,7 @@ impl Replication {
             if demand < SECOND_COPY || self.open.len() >= OPEN_MAX {
                 break;
             }
-            if self.open.contains_key(&key) || !is_home(key) {
+            if self.open.contains_key(&key) || !is_coordinator(key) {
                 continue;
             }
             let mut places = places(key);
@@ -171,7 +177,7 @@ impl Replication {
                 place.takes &= self.refusals.get(&(key, place.node)).is_none_or(|refusal| refusal.until <= now);
             }
             if let Some((to, from)) = choose(&places, self.wanted(demand)) {
-                self.open.insert(key, (to, now + COPY_PATIENCE));
+                self.open.insert(key, (to, now + COPY_TIMEOUT));
                 copies.push((to, key, from));
             }
         }
@@ -184,7 +190,7 @@ impl Replication {
         let Some((_, until)) = self.open.get_mut(&key).filter(|(to, _)| *to == from) else { return };
         let earlier = self.refusals.remove(&(key, from));
         if done {
-            *until = now + SETTLE;
+            *until = now + SETTLE_TIME;
         } else {
             self.open.remove(&key);
             let pause = earlier.map_or(PAUSE_MIN, |refusal| (refusal.pause * 2).min(PAUSE_MAX));
@@ -194,10 +200,11 @@ impl Replication {
 
     /// Handles the departure of `node`: drops its outstanding copies, and queues the demand that it coordinated for the
     /// next coordinator.
-    pub(crate) fn gone(&mut self, now: Instant, node: NodeId) {
+    pub(crate) fn member_gone(&mut self, now: Instant, node: NodeId) {
         self.open.retain(|_, (to, _)| *to != node);
         self.refusals.retain(|(_, refuser), _| *refuser != node);
-        let untold: Vec<Key> = self.told.iter().filter(|(_, home)| **home == node).map(|(key, _)| *key).collect();
+        let untold: Vec<Key> =
+            self.told.iter().filter(|(_, coordinator)| **coordinator == node).map(|(key, _)| *key).collect();
         for key in untold {
             self.told.remove(&key);
             if self.local.amount(now, &key) > 0 {
@@ -219,15 +226,15 @@ impl Replication {
 
 /// Returns the receiver and the source for a new copy if there are fewer than `wanted`. The receiver has the most free
 /// space, and the source has the lowest load.
-pub(crate) fn choose(places: &[Place], wanted: usize) -> Option<(NodeId, NodeId)> {
+pub(crate) fn choose(places: &[CopyTarget], wanted: usize) -> Option<(NodeId, NodeId)> {
     let holders = places.iter().filter(|place| place.holds);
     if holders.clone().count() >= wanted {
         return None;
     }
     let from = holders.min_by_key(|place| (place.load, place.node))?;
     // Compare free space in coarse steps, so that load decides between nodes with a similar amount.
-    let takers = places.iter().filter(|place| !place.holds && place.takes && place.room > 8);
-    let to = takers.min_by_key(|place| (255 - place.room / 32 * 32, place.load, place.node))?;
+    let takers = places.iter().filter(|place| !place.holds && place.takes && place.free_space > 8);
+    let to = takers.min_by_key(|place| (255 - place.free_space / 32 * 32, place.load, place.node))?;
     Some((to.node, from.node))
 }
 
@@ -241,8 +248,8 @@ mod tests {
         NodeId([number; 16])
     }
 
-    fn place(number: u8, load: u8, room: u8, holds: bool) -> Place {
-        Place { node: node(number), load, room, holds, takes: true }
+    fn place(number: u8, load: u8, free_space: u8, holds: bool) -> CopyTarget {
+        CopyTarget { node: node(number), load, free_space, holds, takes: true }
     }
 
     fn at(millis: u64) -> Instant {
@@ -272,7 +279,7 @@ mod tests {
             for request in 0..requests {
                 let now = at(request * 60_000 / requests);
                 replication.requested(now, KEY, 1);
-                replication.report(now + REPORT_EVERY, node(1), |_| Some(node(1)), &mut out);
+                replication.report(now + REPORT_INTERVAL, node(1), |_| Some(node(1)), &mut out);
             }
             let places = [place(1, 0, 100, true), place(2, 0, 100, false), place(3, 0, 100, false)];
             let copies = replication.decide(at(62_000), node(1), |_| true, |_| places.to_vec());
@@ -318,9 +325,9 @@ mod tests {
         (0..10).for_each(|_| replication.requested(at(0), KEY, 1));
         replication.report(at(2000), node(1), |_| Some(node(2)), &mut out);
         assert_eq!(demands(&mut out), [(node(2), 10)]);
-        replication.gone(at(2000), node(4));
+        replication.member_gone(at(2000), node(4));
         assert_eq!(replication.deadline(), None, "that one was told nothing");
-        replication.gone(at(2000), node(2));
+        replication.member_gone(at(2000), node(2));
         replication.report(replication.deadline().unwrap(), node(1), |_| Some(node(3)), &mut out);
         assert_eq!(demands(&mut out), [(node(3), 9)], "it has decayed a little");
     }

@@ -8,7 +8,8 @@
 //! clear which peer is delivering. A request that would deliver many bytes already obtained elsewhere is cancelled and
 //! restarted after them.
 //!
-//! The driver calls [`Sources::poll`] until it returns `None`, after each event and at [`Sources::deadline`].
+//! The driver calls [`RangeScheduler::poll`] until it returns `None`, after each event and at
+//! [`RangeScheduler::deadline`].
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -30,7 +31,7 @@ const SKIPPED: u64 = 4 * GROUP;
 /// The window over which a peer's transfer rate is measured.
 const WINDOW: Duration = Duration::from_millis(250);
 
-/// Identifies a request within one [`Sources`]. Later requests have higher IDs.
+/// Identifies a request within one [`RangeScheduler`]. Later requests have higher IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(u32);
 
@@ -38,7 +39,7 @@ pub struct RequestId(u32);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Request a byte range from a peer, and report its progress under the ID `request`.
-    Ask {
+    Request {
         /// The ID of the new request.
         request: RequestId,
         /// The peer to read from.
@@ -47,20 +48,20 @@ pub enum Action {
         bytes: Range<u64>,
     },
     /// Cancel a request, because its remaining bytes are not needed or come from another peer.
-    CallOff(RequestId),
+    Cancel(RequestId),
 }
 
 /// The state machine that assigns the missing byte ranges of one object to peers.
 #[derive(Clone, Debug)]
-pub struct Sources {
+pub struct RangeScheduler {
     /// The missing ranges, ascending and disjoint.
     missing: Vec<Range<u64>>,
     /// The peers without a running request, best first.
     idle: VecDeque<Source>,
     requests: Vec<Request>,
     /// The target number of concurrent requests.
-    at_once: usize,
-    called_off: Vec<RequestId>,
+    concurrency: usize,
+    cancelled: Vec<RequestId>,
     next: u32,
 }
 
@@ -71,7 +72,7 @@ struct Request {
     /// The range that the peer still has to deliver.
     left: Range<u64>,
     /// The end of the range originally requested. It exceeds `left.end` if another peer has taken over the tail.
-    asked_end: u64,
+    requested_end: u64,
     heard_at: Instant,
     measured_at: Instant,
     /// The number of bytes received since `measured_at`.
@@ -80,7 +81,7 @@ struct Request {
     rate: Option<u64>,
 }
 
-impl Sources {
+impl RangeScheduler {
     /// Creates a schedule for the byte ranges in `wanted`, which must be ascending and disjoint. `sources` lists the
     /// peers that have the object, best first.
     pub fn new(wanted: impl IntoIterator<Item = Range<u64>>, sources: impl IntoIterator<Item = Source>) -> Self {
@@ -88,8 +89,8 @@ impl Sources {
             missing: wanted.into_iter().filter(|range| !range.is_empty()).collect(),
             idle: sources.into_iter().collect(),
             requests: Vec::new(),
-            at_once: 1,
-            called_off: Vec::new(),
+            concurrency: 1,
+            cancelled: Vec::new(),
             next: 0,
         }
     }
@@ -110,7 +111,7 @@ impl Sources {
     }
 
     /// Adds a peer as the least preferred source. Does nothing if the peer is already a source.
-    pub fn also(&mut self, source: Source) {
+    pub fn add_peer(&mut self, source: Source) {
         let mut known = self.idle.iter().chain(self.requests.iter().map(|request| &request.source));
         if known.all(|known| known.peer != source.peer) {
             self.idle.push_back(source);
@@ -133,7 +134,7 @@ impl Sources {
     }
 
     /// Records that `bytes` have come, or will come, from another source, so that they are not requested from a peer.
-    pub fn elsewhere(&mut self, bytes: &Range<u64>) {
+    pub fn covered_elsewhere(&mut self, bytes: &Range<u64>) {
         subtract(&mut self.missing, bytes);
     }
 
@@ -145,27 +146,27 @@ impl Sources {
     /// Returns the next action for the driver, if any.
     pub fn poll(&mut self, now: Instant) -> Option<Action> {
         self.requests.iter_mut().for_each(|request| request.measure(now));
-        self.end_what_is_done();
-        if let Some(request) = self.called_off.pop() {
-            return Some(Action::CallOff(request));
+        self.end_finished_requests();
+        if let Some(request) = self.cancelled.pop() {
+            return Some(Action::Cancel(request));
         }
         if self.missing.is_empty() || self.idle.is_empty() || self.requests.len() >= REQUESTS_MAX {
             return None;
         }
         let sending = self.requests.iter().filter(|request| !request.has_stalled(now)).count();
-        let nothing_unasked = self.unasked(now).is_none();
-        if nothing_unasked || sending >= self.at_once {
+        let nothing_unasked = self.first_unrequested(now).is_none();
+        if nothing_unasked || sending >= self.concurrency {
             let slowest = self.slowest(now)?;
-            self.at_once = self.at_once.max(sending + 1);
+            self.concurrency = self.concurrency.max(sending + 1);
             if nothing_unasked {
-                self.requests[slowest].give_up_half(now);
+                self.requests[slowest].split_off_half(now);
             }
         }
-        let bytes = self.unasked(now)?;
+        let bytes = self.first_unrequested(now)?;
         let source = self.idle.pop_front()?;
         let request = Request::new(RequestId(self.next), source, bytes.clone(), now);
         self.next += 1;
-        let ask = Action::Ask { request: request.id, peer: source.peer, bytes };
+        let ask = Action::Request { request: request.id, peer: source.peer, bytes };
         self.requests.push(request);
         Some(ask)
     }
@@ -181,7 +182,7 @@ impl Sources {
     }
 
     /// Ends the requests that are complete or would not deliver any missing bytes soon.
-    fn end_what_is_done(&mut self) {
+    fn end_finished_requests(&mut self) {
         let missing = core::mem::take(&mut self.missing);
         let is_next = |range: &Range<u64>, left: &Range<u64>| {
             overlap(range, left) && range.start.saturating_sub(left.start) <= SKIPPED
@@ -196,8 +197,8 @@ impl Sources {
                 continue;
             }
             let over = self.requests.remove(index);
-            if over.left.start < over.asked_end {
-                self.called_off.push(over.id);
+            if over.left.start < over.requested_end {
+                self.cancelled.push(over.id);
             }
             // Prefer a source that has delivered its whole range, because it is known to work.
             if over.left.is_empty() { self.idle.push_front(over.source) } else { self.idle.push_back(over.source) }
@@ -205,7 +206,7 @@ impl Sources {
     }
 
     /// Returns the first missing range that no active request covers. Stalled requests do not count.
-    fn unasked(&self, now: Instant) -> Option<Range<u64>> {
+    fn first_unrequested(&self, now: Instant) -> Option<Range<u64>> {
         let sending = || self.requests.iter().filter(|request| !request.has_stalled(now)).map(|request| &request.left);
         self.missing.iter().find_map(|gap| {
             let mut start = gap.start;
@@ -229,7 +230,16 @@ impl Sources {
 impl Request {
     const fn new(id: RequestId, source: Source, bytes: Range<u64>, now: Instant) -> Self {
         let asked_end = bytes.end;
-        Self { id, source, left: bytes, asked_end, heard_at: now, measured_at: now, measured: 0, rate: None }
+        Self {
+            id,
+            source,
+            left: bytes,
+            requested_end: asked_end,
+            heard_at: now,
+            measured_at: now,
+            measured: 0,
+            rate: None,
+        }
     }
 
     fn measure(&mut self, now: Instant) {
@@ -241,7 +251,7 @@ impl Request {
         }
     }
 
-    fn give_up_half(&mut self, now: Instant) {
+    fn split_off_half(&mut self, now: Instant) {
         self.left.end = (self.left.start + (self.left.end - self.left.start) / 2).next_multiple_of(GROUP);
         // Measure again before deciding whether the request is still slow.
         (self.measured_at, self.measured, self.rate) = (now, 0, None);

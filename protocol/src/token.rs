@@ -1,13 +1,13 @@
 //! The site token, which is the secret shared by all nodes of a site: its text form and the values derived from it.
 //!
-//! The caller supplies the random bits. Only [`Token::spelled`] reveals the secret.
+//! The caller supplies the random bits. Only [`Token::to_text`] reveals the secret.
 
 use alloc::string::String;
 use core::fmt;
 
 /// A 160-bit secret. Anyone who has it can join the site and admit other nodes.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token([u8; SECRET]);
+pub struct Token([u8; SECRET_LEN]);
 
 /// The reason why a string is not a valid token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,16 +23,16 @@ pub enum BadToken {
 }
 
 const PREFIX: &str = "im1";
-const SECRET: usize = 20;
-const CHECK: usize = 5;
+const SECRET_LEN: usize = 20;
+const CHECKSUM_LEN: usize = 5;
 /// Base32 encodes 5 bytes as 8 characters, so 25 bytes take 40 characters and need no padding.
-const SPELLED: usize = (SECRET + CHECK) / 5 * 8;
+const ENCODED_LEN: usize = (SECRET_LEN + CHECKSUM_LEN) / 5 * 8;
 /// The alphabet of RFC 4648, section 6, in lower case because that is easier to read aloud and to type.
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 impl Token {
     /// Creates a token from `secret`, which must come from the operating system's random number generator.
-    pub const fn from_entropy(secret: [u8; SECRET]) -> Self {
+    pub const fn from_entropy(secret: [u8; SECRET_LEN]) -> Self {
         Self(secret)
     }
 
@@ -49,23 +49,23 @@ impl Token {
         if !prefix.eq_ignore_ascii_case(PREFIX) {
             return Err(BadToken::Prefix);
         }
-        if rest.len() != SPELLED {
+        if rest.len() != ENCODED_LEN {
             return Err(BadToken::Length);
         }
-        let bytes = unspell(rest.as_bytes())?;
-        let (secret, check) = bytes.split_at(SECRET);
-        let mut token = Self([0; SECRET]);
+        let bytes = decode_base32(rest.as_bytes())?;
+        let (secret, check) = bytes.split_at(SECRET_LEN);
+        let mut token = Self([0; SECRET_LEN]);
         token.0.copy_from_slice(secret);
-        if token.check() == check { Ok(token) } else { Err(BadToken::CheckSum) }
+        if token.checksum() == check { Ok(token) } else { Err(BadToken::CheckSum) }
     }
 
     /// Returns the token as text. This is the secret itself: write it only to a file with mode 0600 or show it to a
     /// user who requested it, and never log it.
-    pub fn spelled(&self) -> String {
-        let mut bytes = [0; SECRET + CHECK];
-        bytes[..SECRET].copy_from_slice(&self.0);
-        bytes[SECRET..].copy_from_slice(&self.check());
-        let mut text = String::with_capacity(PREFIX.len() + SPELLED);
+    pub fn to_text(&self) -> String {
+        let mut bytes = [0; SECRET_LEN + CHECKSUM_LEN];
+        bytes[..SECRET_LEN].copy_from_slice(&self.0);
+        bytes[SECRET_LEN..].copy_from_slice(&self.checksum());
+        let mut text = String::with_capacity(PREFIX.len() + ENCODED_LEN);
         text.push_str(PREFIX);
         for five in bytes.chunks_exact(5) {
             let word = five.iter().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
@@ -90,10 +90,10 @@ impl Token {
         SiteId(id)
     }
 
-    fn check(&self) -> [u8; CHECK] {
+    fn checksum(&self) -> [u8; CHECKSUM_LEN] {
         let hash = blake3::derive_key("imirror 2026 token check sum", &self.0);
-        let mut check = [0; CHECK];
-        check.copy_from_slice(&hash[..CHECK]);
+        let mut check = [0; CHECKSUM_LEN];
+        check.copy_from_slice(&hash[..CHECKSUM_LEN]);
         check
     }
 }
@@ -102,8 +102,8 @@ impl Token {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SiteId([u8; 10]);
 
-fn unspell(text: &[u8]) -> Result<[u8; SECRET + CHECK], BadToken> {
-    let mut bytes = [0; SECRET + CHECK];
+fn decode_base32(text: &[u8]) -> Result<[u8; SECRET_LEN + CHECKSUM_LEN], BadToken> {
+    let mut bytes = [0; SECRET_LEN + CHECKSUM_LEN];
     for (eight, five) in text.chunks_exact(8).zip(bytes.chunks_exact_mut(5)) {
         let mut word = 0u64;
         for character in eight {
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn values_derived_from_a_token_are_stable() {
         let token = Token::from_entropy(*b"twenty secret bytes!");
-        assert_eq!(token.spelled(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
+        assert_eq!(token.to_text(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
         assert_eq!(token.site_id().to_string(), "b5f7772ac6c08b6e07cd");
         assert_eq!(
             blake3::hash(&token.authority_seed()).to_hex().as_str(),
@@ -163,8 +163,8 @@ mod tests {
 
     #[test]
     fn each_kind_of_mistake_has_its_own_error() {
-        let text = Token::from_entropy([7; SECRET]).spelled();
-        assert_eq!(Token::parse(&format!(" {}\n", text.to_uppercase())), Ok(Token([7; SECRET])));
+        let text = Token::from_entropy([7; SECRET_LEN]).to_text();
+        assert_eq!(Token::parse(&format!(" {}\n", text.to_uppercase())), Ok(Token([7; SECRET_LEN])));
         assert_eq!(Token::parse("xy1abc"), Err(BadToken::Prefix));
         assert_eq!(Token::parse("é1"), Err(BadToken::Prefix));
         assert_eq!(Token::parse(&text[..30]), Err(BadToken::Length));
@@ -175,16 +175,16 @@ mod tests {
 
     #[test]
     fn debug_output_hides_the_secret() {
-        let token = Token::from_entropy([9; SECRET]);
-        let spelled = token.spelled();
+        let token = Token::from_entropy([9; SECRET_LEN]);
+        let spelled = token.to_text();
         assert!(!format!("{token:?}").contains(&spelled[3..12]));
     }
 
     proptest! {
         #[test]
-        fn tokens_round_trip_through_text(secret: [u8; SECRET]) {
+        fn tokens_round_trip_through_text(secret: [u8; SECRET_LEN]) {
             let token = Token::from_entropy(secret);
-            prop_assert_eq!(Token::parse(&token.spelled()), Ok(token));
+            prop_assert_eq!(Token::parse(&token.to_text()), Ok(token));
         }
 
         #[test]

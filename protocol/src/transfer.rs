@@ -1,14 +1,15 @@
 //! The protocol for transferring an object between nodes. Each request uses its own stream.
 //!
-//! The requester sends one [`Get`], and the peer responds with one [`Answer`]. If only metadata was requested, nothing
-//! follows.
+//! The requester sends one [`GetRequest`], and the peer responds with one [`ResponseFrame`]. If only metadata was
+//! requested, nothing follows.
 //!
-//! [`Answer::Finished`] is followed by unframed data: the list of BLAKE3 chaining values, if requested, and then the
-//! whole groups that cover the spans, in ascending order (see [`groups_of`]). If the stream ends early, the transfer
-//! was interrupted.
+//! [`ResponseFrame::Finished`] is followed by unframed data: the list of BLAKE3 chaining values, if requested, and then
+//! the whole groups that cover the spans, in ascending order (see [`groups_of`]). If the stream ends early, the
+//! transfer was interrupted.
 //!
-//! [`Answer::Growing`] is followed by [`Answer::Piece`] frames for the first span as the bytes arrive, and finally by
-//! [`Answer::Complete`] or [`Answer::BrokenOff`]. An empty piece means that the peer is itself waiting for data.
+//! [`ResponseFrame::Growing`] is followed by [`ResponseFrame::Piece`] frames for the first span as the bytes arrive,
+//! and finally by [`ResponseFrame::Complete`] or [`ResponseFrame::BrokenOff`]. An empty piece means that the peer is
+//! itself waiting for data.
 //!
 //! Messages carry ages instead of timestamps, so the clocks of two nodes are never compared. As in [`crate::message`],
 //! kind numbers and field order must never change, but a later version can append fields and add kinds.
@@ -19,7 +20,7 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::Key;
-use crate::wire::{BODY_MAX, Few, FewBytes, WireError, frame, frame_head, split};
+use crate::wire::{BODY_MAX, BoundedBytes, BoundedVec, WireError, frame, frame_head, split};
 
 /// The size in bytes of a group, the smallest unit that can be verified independently. A group is 64 BLAKE3 chunks.
 pub const GROUP: u64 = 64 * 1024;
@@ -28,27 +29,27 @@ pub const OBJECT_MAX: u64 = 64 << 30;
 /// The maximum number of spans in one request.
 pub const SPANS_MAX: usize = 16;
 /// The maximum number of HTTP headers in a description.
-pub const FIELDS_MAX: usize = 64;
+pub const HEADERS_MAX: usize = 64;
 /// The maximum length of a header name, in bytes.
-pub const FIELD_NAME_MAX: usize = 128;
+pub const HEADER_NAME_MAX: usize = 128;
 /// The maximum length of a header value, in bytes.
-pub const FIELD_VALUE_MAX: usize = 8 * 1024;
+pub const HEADER_VALUE_MAX: usize = 8 * 1024;
 /// The maximum length of an object's URL, in bytes.
 pub const NAME_MAX: usize = 16 * 1024;
 /// The maximum length of a repository's digest in bytes, which is enough for SHA-512.
 pub const DIGEST_MAX: usize = 64;
-/// The maximum size of an [`Answer::Piece`], in bytes.
+/// The maximum size of an [`ResponseFrame::Piece`], in bytes.
 pub const PIECE_MAX: usize = BODY_MAX;
 
-/// The frame kind of [`Get`].
+/// The frame kind of [`GetRequest`].
 const GET: u8 = 1;
 const GET_MAX: usize = 1024;
 const HEAD_MAX: usize = 48 * 1024;
-const WORD_MAX: usize = 128;
+const CONTROL_FRAME_MAX: usize = 128;
 
 /// A request for an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Get {
+pub struct GetRequest {
     /// The requested key.
     pub key: Key,
     /// If set, only the content with this BLAKE3 hash is acceptable. This is used to request missing parts of an
@@ -60,7 +61,7 @@ pub struct Get {
     /// it.
     pub list: bool,
     /// The requested byte ranges. An empty list requests the whole object.
-    pub spans: Few<Span, SPANS_MAX>,
+    pub spans: BoundedVec<Span, SPANS_MAX>,
 }
 
 /// The parts of an object that a request asks for.
@@ -87,23 +88,23 @@ pub struct Description {
     /// The HTTP status of upstream's response.
     pub status: u16,
     /// The response headers that are cached with the object.
-    pub fields: Few<Field, FIELDS_MAX>,
+    pub headers: BoundedVec<HttpHeader, HEADERS_MAX>,
     /// The numeric code of the content class that the serving node assigned to the object.
     pub class: u8,
     /// A digest that the content was or will be checked against.
     pub digest: Option<Digest>,
     /// The URL from which the key was derived. A node that replicates the object has no client request to take the URL
     /// from.
-    pub name: FewBytes<NAME_MAX>,
+    pub name: BoundedBytes<NAME_MAX>,
 }
 
 /// An HTTP header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Field {
+pub struct HttpHeader {
     /// The header name.
-    pub name: FewBytes<FIELD_NAME_MAX>,
+    pub name: BoundedBytes<HEADER_NAME_MAX>,
     /// The header value.
-    pub value: FewBytes<FIELD_VALUE_MAX>,
+    pub value: BoundedBytes<HEADER_VALUE_MAX>,
 }
 
 /// A digest from repository metadata.
@@ -112,12 +113,12 @@ pub struct Digest {
     /// The numeric code of the hash algorithm.
     pub algorithm: u8,
     /// The raw bytes of the digest.
-    pub bytes: FewBytes<DIGEST_MAX>,
+    pub bytes: BoundedBytes<DIGEST_MAX>,
 }
 
 /// The metadata of a complete object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finished {
+pub struct FinishedObject {
     /// The metadata from upstream's response.
     pub description: Description,
     /// The BLAKE3 hash of the content.
@@ -132,21 +133,21 @@ pub struct Finished {
 
 /// The metadata of an object that is still being downloaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Growing {
+pub struct GrowingObject {
     /// The metadata from upstream's response.
     pub description: Description,
     /// The content length in bytes, if upstream sent it.
     pub total: Option<u64>,
 }
 
-/// A frame in the response to a [`Get`].
+/// A frame in the response to a [`GetRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Answer {
+pub enum ResponseFrame {
     /// The peer has the complete object.
-    Finished(Finished),
+    Finished(FinishedObject),
     /// The peer is still downloading the object.
-    Growing(Growing),
+    Growing(GrowingObject),
     /// The peer does not have the object, or not in the requested version.
     NotHere,
     /// The peer is too busy to serve the request. It may or may not have the object.
@@ -159,7 +160,7 @@ pub enum Answer {
     BrokenOff,
 }
 
-/// The frame kinds of `Answer`.
+/// The frame kinds of `ResponseFrame`.
 mod kind {
     pub(super) const FINISHED: u8 = 2;
     pub(super) const GROWING: u8 = 3;
@@ -170,7 +171,7 @@ mod kind {
     pub(super) const BROKEN_OFF: u8 = 8;
 }
 
-impl Get {
+impl GetRequest {
     /// Encodes this request as a frame.
     pub fn encode(&self) -> Vec<u8> {
         // Encoding fails only for sequences of unknown length, and a request contains none.
@@ -191,7 +192,7 @@ impl Get {
     pub const BODY_MAX: usize = GET_MAX;
 }
 
-impl Answer {
+impl ResponseFrame {
     /// Encodes this response as a frame.
     ///
     /// # Errors
@@ -201,12 +202,12 @@ impl Answer {
         let (kind, body, bound) = match self {
             Self::Finished(finished) => (kind::FINISHED, postcard::to_allocvec(finished), HEAD_MAX),
             Self::Growing(growing) => (kind::GROWING, postcard::to_allocvec(growing), HEAD_MAX),
-            Self::NotHere => (kind::NOT_HERE, Ok(Vec::new()), WORD_MAX),
-            Self::Busy => (kind::BUSY, Ok(Vec::new()), WORD_MAX),
+            Self::NotHere => (kind::NOT_HERE, Ok(Vec::new()), CONTROL_FRAME_MAX),
+            Self::Busy => (kind::BUSY, Ok(Vec::new()), CONTROL_FRAME_MAX),
             Self::Piece(bytes) if bytes.len() <= PIECE_MAX => return Ok(frame(kind::PIECE, bytes)),
             Self::Piece(_) => return Err(WireError::TooLong),
-            Self::Complete(object) => (kind::COMPLETE, postcard::to_allocvec(object), WORD_MAX),
-            Self::BrokenOff => (kind::BROKEN_OFF, Ok(Vec::new()), WORD_MAX),
+            Self::Complete(object) => (kind::COMPLETE, postcard::to_allocvec(object), CONTROL_FRAME_MAX),
+            Self::BrokenOff => (kind::BROKEN_OFF, Ok(Vec::new()), CONTROL_FRAME_MAX),
         };
         let body = body.map_err(|_| WireError::BadBody)?;
         if body.len() <= bound { Ok(frame(kind, &body)) } else { Err(WireError::TooLong) }
@@ -221,14 +222,14 @@ impl Answer {
         let (kind, body, _) = split(bytes)?;
         Ok(Some(match kind {
             kind::FINISHED => {
-                let finished: Finished = bounded(body, HEAD_MAX)?;
+                let finished: FinishedObject = bounded(body, HEAD_MAX)?;
                 if finished.size > OBJECT_MAX {
                     return Err(WireError::TooLong);
                 }
                 Self::Finished(finished)
             }
             kind::GROWING => {
-                let growing: Growing = bounded(body, HEAD_MAX)?;
+                let growing: GrowingObject = bounded(body, HEAD_MAX)?;
                 if growing.total.is_some_and(|total| total > OBJECT_MAX) {
                     return Err(WireError::TooLong);
                 }
@@ -237,7 +238,7 @@ impl Answer {
             kind::NOT_HERE => Self::NotHere,
             kind::BUSY => Self::Busy,
             kind::PIECE => Self::Piece(body.to_vec()),
-            kind::COMPLETE => Self::Complete(bounded(body, WORD_MAX)?),
+            kind::COMPLETE => Self::Complete(bounded(body, CONTROL_FRAME_MAX)?),
             kind::BROKEN_OFF => Self::BrokenOff,
             _ => return Ok(None),
         }))
@@ -255,11 +256,11 @@ pub fn is_piece(kind: u8) -> bool {
     kind == kind::PIECE
 }
 
-impl Field {
+impl HttpHeader {
     /// Creates a header. Returns `None` if the name or the value exceeds its length limit.
     pub fn new(name: &[u8], value: &[u8]) -> Option<Self> {
-        let fits = name.len() <= FIELD_NAME_MAX && value.len() <= FIELD_VALUE_MAX;
-        fits.then(|| Self { name: FewBytes::of(name), value: FewBytes::of(value) })
+        let fits = name.len() <= HEADER_NAME_MAX && value.len() <= HEADER_VALUE_MAX;
+        fits.then(|| Self { name: BoundedBytes::of(name), value: BoundedBytes::of(value) })
     }
 }
 
@@ -296,7 +297,7 @@ fn bounded<'a, T: Deserialize<'a>>(body: &'a [u8], bound: usize) -> Result<T, Wi
         return Err(WireError::TooLong);
     }
     // Ignore trailing bytes, which are fields appended by a later version.
-    postcard::take_from_bytes(body).map(|(fields, _)| fields).map_err(|_| WireError::BadBody)
+    postcard::take_from_bytes(body).map(|(headers, _)| headers).map_err(|_| WireError::BadBody)
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ pub(crate) struct Uplink {
 
 impl Uplink {
     /// Records whether this node is downloading, and notifies `peers` of a change.
-    pub(crate) fn used(&mut self, is_used: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
+    pub(crate) fn set_in_use(&mut self, is_used: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
         if is_used != self.is_used {
             self.is_used = is_used;
             peers.for_each(|peer| out.send(peer, Message::UsesUplink(is_used)));
@@ -28,14 +28,14 @@ impl Uplink {
     }
 
     /// Notifies a newly connected peer if this node is downloading. By default, the peer assumes that it is not.
-    pub(crate) fn met(&self, peer: NodeId, out: &mut Outbox) {
+    pub(crate) fn peer_connected(&self, peer: NodeId, out: &mut Outbox) {
         if self.is_used {
             out.send(peer, Message::UsesUplink(true));
         }
     }
 
     /// Records whether a peer is downloading.
-    pub(crate) fn heard(&mut self, from: NodeId, is_used: bool) {
+    pub(crate) fn handle_report(&mut self, from: NodeId, is_used: bool) {
         match is_used {
             true => drop(self.others.insert(from)),
             false => drop(self.others.remove(&from)),
@@ -43,7 +43,7 @@ impl Uplink {
     }
 
     /// Stops counting a peer that has disconnected.
-    pub(crate) fn parted(&mut self, peer: NodeId) {
+    pub(crate) fn peer_disconnected(&mut self, peer: NodeId) {
         self.others.remove(&peer);
     }
 
@@ -65,15 +65,15 @@ mod tests {
     fn each_change_is_sent_once_and_repeated_to_new_peers() {
         let (mut uplink, mut out) = (Uplink::default(), Outbox::default());
         let peers = || [node(2), node(3)].into_iter();
-        uplink.used(false, peers(), &mut out);
-        uplink.met(node(4), &mut out);
+        uplink.set_in_use(false, peers(), &mut out);
+        uplink.peer_connected(node(4), &mut out);
         assert_eq!(out.messages(), []);
-        uplink.used(true, peers(), &mut out);
-        uplink.used(true, peers(), &mut out);
-        uplink.met(node(4), &mut out);
+        uplink.set_in_use(true, peers(), &mut out);
+        uplink.set_in_use(true, peers(), &mut out);
+        uplink.peer_connected(node(4), &mut out);
         let told = |node, is_used| (node, Message::UsesUplink(is_used));
         assert_eq!(out.messages(), [told(node(2), true), told(node(3), true), told(node(4), true)]);
-        uplink.used(false, peers(), &mut out);
+        uplink.set_in_use(false, peers(), &mut out);
         assert_eq!(out.messages(), [told(node(2), false), told(node(3), false)]);
     }
 
@@ -82,12 +82,12 @@ mod tests {
         let mut uplink = Uplink::default();
         assert_eq!(uplink.users(), 1);
         for (number, is_used) in [(2, true), (3, true), (2, true), (4, false)] {
-            uplink.heard(node(number), is_used);
+            uplink.handle_report(node(number), is_used);
         }
         assert_eq!(uplink.users(), 3);
-        uplink.heard(node(2), false);
-        uplink.parted(node(3));
-        uplink.parted(node(9));
+        uplink.handle_report(node(2), false);
+        uplink.peer_disconnected(node(3));
+        uplink.peer_disconnected(node(9));
         assert_eq!(uplink.users(), 1);
     }
 }

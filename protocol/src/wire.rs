@@ -102,22 +102,22 @@ pub(crate) fn frame_head(kind: u8, mut length: usize) -> Vec<u8> {
 
 /// A list of at most `MAX` items. Decoding rejects a longer list before allocating memory for it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Few<T, const MAX: usize>(Vec<T>);
+pub struct BoundedVec<T, const MAX: usize>(Vec<T>);
 
-impl<T, const MAX: usize> Few<T, MAX> {
+impl<T, const MAX: usize> BoundedVec<T, MAX> {
     /// Collects the first `MAX` items and drops the rest.
     pub fn of(items: impl IntoIterator<Item = T>) -> Self {
         Self(items.into_iter().take(MAX).collect())
     }
 }
 
-impl<T, const MAX: usize> Default for Few<T, MAX> {
+impl<T, const MAX: usize> Default for BoundedVec<T, MAX> {
     fn default() -> Self {
         Self(Vec::new())
     }
 }
 
-impl<T, const MAX: usize> Deref for Few<T, MAX> {
+impl<T, const MAX: usize> Deref for BoundedVec<T, MAX> {
     type Target = [T];
 
     fn deref(&self) -> &[T] {
@@ -125,7 +125,7 @@ impl<T, const MAX: usize> Deref for Few<T, MAX> {
     }
 }
 
-impl<T, const MAX: usize> IntoIterator for Few<T, MAX> {
+impl<T, const MAX: usize> IntoIterator for BoundedVec<T, MAX> {
     type Item = T;
     type IntoIter = alloc::vec::IntoIter<T>;
 
@@ -134,13 +134,13 @@ impl<T, const MAX: usize> IntoIterator for Few<T, MAX> {
     }
 }
 
-impl<T: fmt::Debug, const MAX: usize> fmt::Debug for Few<T, MAX> {
+impl<T: fmt::Debug, const MAX: usize> fmt::Debug for BoundedVec<T, MAX> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl<T: Serialize, const MAX: usize> Serialize for Few<T, MAX> {
+impl<T: Serialize, const MAX: usize> Serialize for BoundedVec<T, MAX> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut seq = serializer.serialize_seq(Some(self.0.len()))?;
         self.0.iter().try_for_each(|item| seq.serialize_element(item))?;
@@ -148,16 +148,16 @@ impl<T: Serialize, const MAX: usize> Serialize for Few<T, MAX> {
     }
 }
 
-impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for Few<T, MAX> {
+impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for BoundedVec<T, MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(FewVisitor::<T, MAX>(PhantomData))
+        deserializer.deserialize_seq(BoundedVecVisitor::<T, MAX>(PhantomData))
     }
 }
 
-struct FewVisitor<T, const MAX: usize>(PhantomData<T>);
+struct BoundedVecVisitor<T, const MAX: usize>(PhantomData<T>);
 
-impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for FewVisitor<T, MAX> {
-    type Value = Few<T, MAX>;
+impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisitor<T, MAX> {
+    type Value = BoundedVec<T, MAX>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "at most {MAX} items")
@@ -178,21 +178,21 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for FewVisitor<T, 
             }
             items.push(item);
         }
-        Ok(Few(items))
+        Ok(BoundedVec(items))
     }
 }
 
 /// A field that was appended to a message in a later version. It takes its default value if an older sender omits it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Later<T>(pub T);
+pub struct Appended<T>(pub T);
 
-impl<T: Serialize> Serialize for Later<T> {
+impl<T: Serialize> Serialize for Appended<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.serialize(serializer)
     }
 }
 
-impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Later<T> {
+impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Appended<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // The end of the message cannot be distinguished from other errors here, so treat any error as an omitted
         // field.
@@ -201,31 +201,31 @@ impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Later<T> {
 }
 
 /// A list item that gained fields in a later version. Its serde implementation must skip those fields.
-pub trait Grown {
+pub trait Extended {
     /// The appended fields.
     type More: Default + Serialize;
 
     /// Returns the appended fields.
-    fn more(&self) -> Self::More;
+    fn extension(&self) -> Self::More;
 
     /// Sets the appended fields.
-    fn grow(&mut self, more: Self::More);
+    fn set_extension(&mut self, more: Self::More);
 }
 
-/// A list of at most `MAX` items that implement [`Grown`]. It is encoded as two lists: the original fields of all
+/// A list of at most `MAX` items that implement [`Extended`]. It is encoded as two lists: the original fields of all
 /// items, then their appended fields. An older reader ignores the second list. If an older sender omits it, the
 /// appended fields keep their defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GrownFew<T, const MAX: usize>(Few<T, MAX>);
+pub struct ExtendedVec<T, const MAX: usize>(BoundedVec<T, MAX>);
 
-impl<T, const MAX: usize> GrownFew<T, MAX> {
+impl<T, const MAX: usize> ExtendedVec<T, MAX> {
     /// Collects the first `MAX` items and drops the rest.
     pub fn of(items: impl IntoIterator<Item = T>) -> Self {
-        Self(Few::of(items))
+        Self(BoundedVec::of(items))
     }
 }
 
-impl<T, const MAX: usize> Deref for GrownFew<T, MAX> {
+impl<T, const MAX: usize> Deref for ExtendedVec<T, MAX> {
     type Target = [T];
 
     fn deref(&self) -> &[T] {
@@ -233,32 +233,35 @@ impl<T, const MAX: usize> Deref for GrownFew<T, MAX> {
     }
 }
 
-impl<T: Grown + Serialize, const MAX: usize> Serialize for GrownFew<T, MAX> {
+impl<T: Extended + Serialize, const MAX: usize> Serialize for ExtendedVec<T, MAX> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (&self.0, Few::<T::More, MAX>::of(self.iter().map(T::more))).serialize(serializer)
+        (&self.0, BoundedVec::<T::More, MAX>::of(self.iter().map(T::extension))).serialize(serializer)
     }
 }
 
-impl<'de, T: Grown<More: Deserialize<'de>> + Deserialize<'de>, const MAX: usize> Deserialize<'de> for GrownFew<T, MAX> {
+impl<'de, T: Extended<More: Deserialize<'de>> + Deserialize<'de>, const MAX: usize> Deserialize<'de>
+    for ExtendedVec<T, MAX>
+{
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (mut items, Later(more)) = <(Few<T, MAX>, Later<Few<T::More, MAX>>)>::deserialize(deserializer)?;
-        items.0.iter_mut().zip(more).for_each(|(item, more)| item.grow(more));
+        let (mut items, Appended(more)) =
+            <(BoundedVec<T, MAX>, Appended<BoundedVec<T::More, MAX>>)>::deserialize(deserializer)?;
+        items.0.iter_mut().zip(more).for_each(|(item, more)| item.set_extension(more));
         Ok(Self(items))
     }
 }
 
 /// A byte string of at most `MAX` bytes, which is encoded and decoded as one block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FewBytes<const MAX: usize>(Vec<u8>);
+pub struct BoundedBytes<const MAX: usize>(Vec<u8>);
 
-impl<const MAX: usize> FewBytes<MAX> {
+impl<const MAX: usize> BoundedBytes<MAX> {
     /// Copies the first `MAX` bytes and drops the rest.
     pub fn of(bytes: &[u8]) -> Self {
         Self(bytes[..bytes.len().min(MAX)].to_vec())
     }
 }
 
-impl<const MAX: usize> Deref for FewBytes<MAX> {
+impl<const MAX: usize> Deref for BoundedBytes<MAX> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -266,13 +269,13 @@ impl<const MAX: usize> Deref for FewBytes<MAX> {
     }
 }
 
-impl<const MAX: usize> Serialize for FewBytes<MAX> {
+impl<const MAX: usize> Serialize for BoundedBytes<MAX> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de, const MAX: usize> Deserialize<'de> for FewBytes<MAX> {
+impl<'de, const MAX: usize> Deserialize<'de> for BoundedBytes<MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = <&[u8]>::deserialize(deserializer)?;
         if bytes.len() > MAX {
@@ -315,11 +318,11 @@ mod tests {
     #[test]
     fn oversized_lists_are_refused() {
         let claim = postcard::to_allocvec(&u64::MAX).unwrap();
-        assert!(postcard::from_bytes::<Few<u8, 9>>(&claim).is_err());
+        assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&claim).is_err());
         let ten = postcard::to_allocvec(&alloc::vec![0u8; 10]).unwrap();
-        assert!(postcard::from_bytes::<Few<u8, 9>>(&ten).is_err());
-        assert!(postcard::from_bytes::<FewBytes<9>>(&ten).is_err());
-        assert_eq!(postcard::from_bytes::<FewBytes<10>>(&ten).unwrap().len(), 10);
+        assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&ten).is_err());
+        assert!(postcard::from_bytes::<BoundedBytes<9>>(&ten).is_err());
+        assert_eq!(postcard::from_bytes::<BoundedBytes<10>>(&ten).unwrap().len(), 10);
     }
 
     proptest! {

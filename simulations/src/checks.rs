@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use imirror_protocol::{Key, NodeId, Why};
+use imirror_protocol::{Key, NodeId, PeerFault};
 
 use crate::world::World;
 
@@ -12,12 +12,12 @@ use crate::world::World;
 pub fn members_agree(world: &World) -> bool {
     let mut islands: BTreeMap<u8, BTreeSet<NodeId>> = BTreeMap::new();
     for number in world.running() {
-        islands.entry(world.nodes[number].island).or_default().insert(world.nodes[number].id);
+        islands.entry(world.nodes[number].partition).or_default().insert(world.nodes[number].id);
     }
     world.running().iter().all(|number| {
         let node = &world.nodes[*number];
         let Some(cluster) = &node.cluster else { return false };
-        let expected = islands[&node.island].iter().filter(|id| **id != node.id);
+        let expected = islands[&node.partition].iter().filter(|id| **id != node.id);
         cluster.members().eq(expected.copied()) && cluster.reachable().count() == cluster.members().len()
     })
 }
@@ -38,8 +38,8 @@ pub fn inventories_agree(world: &World) -> bool {
 /// most eight. Dishonest nodes are ignored.
 pub fn holders_known(world: &World, key: Key) -> bool {
     let holders = world.data.holders(key);
-    let running: Vec<usize> = world.running().into_iter().filter(|number| !world.nodes[*number].liar).collect();
-    let liars: BTreeSet<NodeId> = world.nodes.iter().filter(|node| node.liar).map(|node| node.id).collect();
+    let running: Vec<usize> = world.running().into_iter().filter(|number| !world.nodes[*number].is_dishonest).collect();
+    let liars: BTreeSet<NodeId> = world.nodes.iter().filter(|node| node.is_dishonest).map(|node| node.id).collect();
     let live: BTreeSet<NodeId> =
         holders.iter().filter(|number| running.contains(number)).map(|number| world.nodes[*number].id).collect();
     running.iter().all(|number| {
@@ -53,16 +53,16 @@ pub fn holders_known(world: &World, key: Key) -> bool {
 }
 
 /// Returns a description of every safety violation so far.
-pub fn unsafe_things(world: &World) -> Vec<String> {
-    let mut wrongs = world.wrongs.clone();
+pub fn safety_violations(world: &World) -> Vec<String> {
+    let mut violations = world.violations.clone();
     for node in &world.nodes {
-        for (peer, why) in &node.complaints {
+        for (peer, why) in &node.reported_faults {
             let culprit = &world.nodes[world.index(*peer)];
             // Ignore complaints made by dishonest nodes.
-            if !culprit.liar && !node.liar && *why != Why::Version {
-                wrongs.push(format!("{:?} complained of a sound node: {why}", node.id));
+            if !culprit.is_dishonest && !node.is_dishonest && *why != PeerFault::Version {
+                violations.push(format!("{:?} complained of a sound node: {why}", node.id));
             }
         }
     }
-    wrongs
+    violations
 }

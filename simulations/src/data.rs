@@ -1,15 +1,15 @@
 //! A coarse model of caches, downloads and clients, in which every link has limited bandwidth.
 //!
 //! All readers of a node share its link, and all upstream downloads share the site's uplink. A node that relays a
-//! download never has more bytes than its source. A dishonest node (`liar`) advertises objects that it does not have,
-//! serves corrupt bytes, and accepts download leases without downloading. Readers detect corrupt bytes immediately, as
-//! per-group verification does, and detect silence by a timeout.
+//! download never has more bytes than its source. A dishonest node (`is_dishonest`) advertises objects that it does not
+//! have, serves corrupt bytes, and accepts download leases without downloading. Readers detect corrupt bytes
+//! immediately, as per-group verification does, and detect silence by a timeout.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use imirror_protocol::message::{Cause, What};
-use imirror_protocol::wire::Few;
+use imirror_protocol::message::{PurgeCause, PurgeTarget};
+use imirror_protocol::wire::BoundedVec;
 use imirror_protocol::{Input, Key, NodeId, Outcome, Output, Version};
 
 use crate::world::{MILLI, Micros, SECOND, World};
@@ -19,15 +19,15 @@ use crate::world::{MILLI, Micros, SECOND, World};
 const STALLED: Micros = 250 * MILLI;
 const STALLED_GROWING: Micros = 2 * SECOND;
 /// A client switches to another node if its node is unresponsive for this long.
-const CLIENT_PATIENCE: Micros = SECOND;
+const CLIENT_TIMEOUT: Micros = SECOND;
 /// Every lease request must get a response within this time, whatever faults occur.
-const CLAIM_ANSWERED: Micros = 500 * MILLI;
-const YOUTH: Micros = SECOND;
+const LEASE_RESPONSE_MAX: Micros = 500 * MILLI;
+const STARTUP_GRACE: Micros = SECOND;
 const STORE: u64 = 100 << 30;
 
 /// The data plane of all nodes.
 #[derive(Default)]
-pub struct Data {
+pub struct DataPlane {
     sizes: BTreeMap<Key, u64>,
     stored: BTreeMap<usize, BTreeSet<Key>>,
     downloads: BTreeMap<(usize, Key), Download>,
@@ -39,7 +39,7 @@ pub struct Data {
     /// The number of downloads started without a response from a coordinator.
     pub alone: u64,
     /// The number of upstream downloads started while a reachable node had the object or was downloading it.
-    pub needless: u64,
+    pub redundant: u64,
     /// The number of repeated downloads of objects that no reachable node had any more, by reason.
     pub repeated: BTreeMap<&'static str, u64>,
     /// The number of revalidation requests sent upstream.
@@ -56,7 +56,7 @@ pub struct Data {
     pub handovers: Vec<(usize, Key, Option<NodeId>)>,
     /// The result of each purge: the number of objects removed on other nodes, of nodes that had any, and of nodes that
     /// did not respond.
-    pub forgotten: Vec<(u64, u32, usize)>,
+    pub purged: Vec<(u64, u32, usize)>,
     /// The number of times that corrupt data was detected.
     pub lies: u64,
     /// The keys that any node has evicted.
@@ -97,7 +97,7 @@ struct Reader {
     progress_at: Micros,
 }
 
-impl Data {
+impl DataPlane {
     /// Returns the keys in a node's cache.
     pub fn stored_at(&self, node: usize) -> impl Iterator<Item = Key> {
         self.stored.get(&node).into_iter().flatten().copied()
@@ -124,13 +124,13 @@ impl Data {
     }
 
     /// Returns whether `node` has no downloads and no waiting clients.
-    pub fn is_quiet_at(&self, node: usize) -> bool {
+    pub fn is_idle_at(&self, node: usize) -> bool {
         let fetches = self.downloads.keys().any(|(at, _)| *at == node);
         !fetches && !self.readers.iter().any(|reader| reader.node == node)
     }
 
     /// Returns whether the whole site has no downloads and no waiting clients.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.downloads.is_empty() && self.readers.is_empty()
     }
 
@@ -171,8 +171,8 @@ impl World {
     /// Starts a site-wide purge of `key` on `node`, as an operator would.
     pub fn purge(&mut self, node: usize, key: Key) {
         self.evict(node, key);
-        let (id, what) = (self.rng.next(), What::Keys(Few::of([key])));
-        self.feed(node, Input::Forget { id, what, cause: Cause::Purged, answer: true });
+        let (id, what) = (self.rng.next(), PurgeTarget::Keys(BoundedVec::of([key])));
+        self.feed(node, Input::Purge { id, target: what, cause: PurgeCause::Purged, response: true });
     }
 
     /// Evicts an object from a node's cache.
@@ -186,16 +186,16 @@ impl World {
     /// Sends a client request for `key` to `node`.
     pub fn request(&mut self, node: usize, key: Key) {
         self.data.readers.push(Reader { node, key, got: 0, began: self.now, progress_at: self.now });
-        self.ask_node(node, key);
-        self.want_pump(MILLI);
+        self.request_from_node(node, key);
+        self.schedule_pump(MILLI);
     }
 
     /// Makes `node` check whether `key` was revalidated within `age`, as a client request would.
     pub fn confirm(&mut self, node: usize, key: Key, age: Duration) {
-        self.feed(node, Input::Confirm { key, age });
+        self.feed(node, Input::QueryFreshness { key, age });
     }
 
-    fn ask_node(&mut self, node: usize, key: Key) {
+    fn request_from_node(&mut self, node: usize, key: Key) {
         // A frozen node handles the request after it resumes, when `settle_readers` finds a client without a download.
         if !self.responds(node) {
             return;
@@ -229,7 +229,7 @@ impl World {
         };
         self.data.downloads.insert((node, key), download);
         self.next_source(node, key, None);
-        self.want_pump(MILLI);
+        self.schedule_pump(MILLI);
     }
 
     /// Switches to the next peer in the plan, or requests a download lease if none is left.
@@ -247,22 +247,22 @@ impl World {
         }
         download.source = Source::Asking;
         download.keep = true;
-        self.feed(node, Input::Claim { key, broken });
+        self.feed(node, Input::RequestLease { key, broken });
     }
 
     fn follow(&mut self, node: usize, key: Key, peer: NodeId) {
         let (now, source) = (self.now, self.index(peer));
-        let reply = 2 * self.laws.latency.1;
+        let reply = 2 * self.network.latency.1;
         if let Some(download) = self.data.downloads.get_mut(&(node, key)) {
             download.source = Source::Peer(source);
             download.ready_at = now + reply;
             download.progress_at = now + reply;
-            self.feed(node, Input::Asked(peer));
+            self.feed(node, Input::RequestStarted(peer));
         }
     }
 
     /// Carries out a state machine output that concerns the data plane.
-    pub(crate) fn moved(&mut self, node: usize, output: Output) {
+    pub(crate) fn handle_output(&mut self, node: usize, output: Output) {
         match output {
             Output::Granted { key, shared } => self.granted(node, key, shared),
             Output::Follow { key, peer } if self.asks(node, key) => self.follow(node, key, peer),
@@ -276,13 +276,13 @@ impl World {
             }
             Output::HandedOver { key, to } => self.data.handovers.push((node, key, to)),
             Output::Fresh { .. } => self.data.fresh += 1,
-            Output::Forget { id, what: What::Keys(keys), .. } => {
+            Output::Purge { id, target: PurgeTarget::Keys(keys), .. } => {
                 let had = keys.iter().filter(|key| self.data.holds(node, **key)).count();
                 keys.iter().for_each(|key| self.evict(node, *key));
-                self.feed(node, Input::Forgot { id, objects: had as u64 });
+                self.feed(node, Input::Purged { id, objects: had as u64 });
             }
-            Output::Forgotten { objects, nodes, silent, .. } => {
-                self.data.forgotten.push((objects, nodes, silent.len()));
+            Output::PurgeFinished { objects, nodes, silent, .. } => {
+                self.data.purged.push((objects, nodes, silent.len()));
             }
             _ => {}
         }
@@ -293,9 +293,9 @@ impl World {
     }
 
     fn granted(&mut self, node: usize, key: Key, shared: bool) {
-        let needless = self.is_needless(node, key);
-        let lost = self.why_lost(key);
-        let (ready_at, liar) = (self.now + self.laws.upstream_latency, self.nodes[node].liar);
+        let needless = self.is_redundant(node, key);
+        let lost = self.refetch_reason(key);
+        let (ready_at, liar) = (self.now + self.network.upstream_latency, self.nodes[node].is_dishonest);
         let Some(download) =
             self.data.downloads.get_mut(&(node, key)).filter(|download| download.source == Source::Asking)
         else {
@@ -308,7 +308,7 @@ impl World {
         if !liar {
             *self.data.upstream_fetches.entry(key).or_default() += 1;
             self.data.alone += u64::from(!shared);
-            self.data.needless += u64::from(needless);
+            self.data.redundant += u64::from(needless);
             if self.data.upstream_fetches[&key] > 1 && !needless {
                 *self.data.repeated.entry(lost).or_default() += 1;
             }
@@ -316,7 +316,7 @@ impl World {
     }
 
     /// Returns the name of the measurement that counts the reason why `key` must be downloaded again.
-    fn why_lost(&self, key: Key) -> &'static str {
+    fn refetch_reason(&self, key: Key) -> &'static str {
         if !self.data.holders(key).is_empty() {
             "refetched per object: holders away"
         } else if self.data.evicted.contains(&key) {
@@ -326,18 +326,18 @@ impl World {
         }
     }
 
-    fn is_needless(&self, node: usize, key: Key) -> bool {
+    fn is_redundant(&self, node: usize, key: Key) -> bool {
         let fetches = |other: usize| {
             self.data.downloads.get(&(other, key)).is_some_and(|download| download.source == Source::Upstream)
         };
-        let sound = |other: usize| self.reaches(node, other) && self.responds(other) && !self.nodes[other].liar;
+        let sound = |other: usize| self.reaches(node, other) && self.responds(other) && !self.nodes[other].is_dishonest;
         (0..self.nodes.len())
             .any(|other| other != node && sound(other) && (self.data.holds(other, key) || fetches(other)))
     }
 
     /// Advances all transfers by one time step.
     pub(crate) fn pump(&mut self) {
-        if self.data.is_quiet() {
+        if self.data.is_idle() {
             return self.report_loads(true);
         }
         let step = match self.data.downloads.len() + self.data.readers.len() {
@@ -350,7 +350,7 @@ impl World {
         self.settle_downloads();
         self.settle_readers();
         self.report_loads(false);
-        self.want_pump(step);
+        self.schedule_pump(step);
     }
 
     fn move_bytes(&mut self, step: Micros) {
@@ -361,7 +361,7 @@ impl World {
                 world.reaches(node, peer)
                     && world.responds(peer)
                     && world.disk_works(peer)
-                    && !world.nodes[peer].liar
+                    && !world.nodes[peer].is_dishonest
                     && world.data.readable(peer, key).is_some_and(|there| there > present)
             }
             Source::Asking | Source::Nothing => false,
@@ -394,11 +394,11 @@ impl World {
         }
         reading.iter().for_each(|place| *users.entry(self.data.readers[*place].node).or_default() += 1);
         let upstream = moving.iter().filter(|(_, _, source)| *source == Source::Upstream).count() as u64;
-        let line = self.laws.line * step / SECOND;
+        let line = self.network.line * step / SECOND;
         for (node, key, source) in moving {
             let (share, there) = match source {
                 Source::Peer(peer) => (line / users[&peer].max(1), self.data.readable(peer, key).unwrap_or(0)),
-                _ => (self.laws.uplink * step / SECOND / upstream.max(1), u64::MAX),
+                _ => (self.network.uplink * step / SECOND / upstream.max(1), u64::MAX),
             };
             let Some(download) = self.data.downloads.get_mut(&(node, key)) else { continue };
             let bytes = share.max(1).min(download.size.min(there).saturating_sub(download.present));
@@ -442,20 +442,22 @@ impl World {
         }
         let (source, silent) = (download.source, now.saturating_sub(download.progress_at));
         match source {
-            Source::Asking if silent > CLAIM_ANSWERED && self.awake_for(node, CLAIM_ANSWERED + YOUTH) => {
-                self.wrongs.push(format!("a claim of node {node} was not answered for {silent} µs at {now}"));
+            Source::Asking
+                if silent > LEASE_RESPONSE_MAX && self.awake_for(node, LEASE_RESPONSE_MAX + STARTUP_GRACE) =>
+            {
+                self.violations.push(format!("a claim of node {node} was not answered for {silent} µs at {now}"));
                 self.next_source(node, key, None);
             }
-            Source::Peer(peer) if download.ready_at <= now => self.judge_peer(node, key, peer, silent),
+            Source::Peer(peer) if download.ready_at <= now => self.report_peer_outcome(node, key, peer, silent),
             _ => {}
         }
     }
 
-    fn judge_peer(&mut self, node: usize, key: Key, peer: usize, silent: Micros) {
+    fn report_peer_outcome(&mut self, node: usize, key: Key, peer: usize, silent: Micros) {
         let there = self.data.readable(peer, key);
         let alive = self.reaches(node, peer) && self.responds(peer);
         let outcome = match there {
-            _ if alive && self.nodes[peer].liar && self.data.holds(peer, key) => {
+            _ if alive && self.nodes[peer].is_dishonest && self.data.holds(peer, key) => {
                 self.data.lies += 1;
                 Some(Outcome::Wrong)
             }
@@ -467,7 +469,7 @@ impl World {
         };
         if let Some(outcome) = outcome {
             let id = self.nodes[peer].id;
-            self.feed(node, Input::Answered { peer: id, outcome });
+            self.feed(node, Input::RequestFinished { peer: id, outcome });
             self.next_source(node, key, Some(id));
         }
     }
@@ -476,7 +478,7 @@ impl World {
         let Some(download) = self.data.downloads.remove(&(node, key)) else { return };
         if let Source::Peer(peer) = download.source {
             let outcome = Outcome::Served(Duration::from_millis(1));
-            self.feed(node, Input::Answered { peer: self.nodes[peer].id, outcome });
+            self.feed(node, Input::RequestFinished { peer: self.nodes[peer].id, outcome });
         }
         if download.keep {
             self.put(node, key);
@@ -509,7 +511,7 @@ impl World {
         let lost: Vec<usize> = (0..self.data.readers.len())
             .filter(|place| {
                 let reader = &self.data.readers[*place];
-                !self.responds(reader.node) && now - reader.progress_at > CLIENT_PATIENCE
+                !self.responds(reader.node) && now - reader.progress_at > CLIENT_TIMEOUT
             })
             .collect();
         let running: Vec<usize> = self.running().into_iter().filter(|node| self.responds(*node)).collect();
@@ -521,7 +523,7 @@ impl World {
             reader.progress_at = now;
             let key = reader.key;
             self.data.retries += 1;
-            self.ask_node(node, key);
+            self.request_from_node(node, key);
         }
         // Start a download for any client whose node neither has the object nor is downloading it.
         let orphans: Vec<(usize, Key)> = self
@@ -556,7 +558,7 @@ impl World {
             let bytes: u64 =
                 self.data.stored_at(node).filter_map(|key| self.data.sizes.get(&key)).sum::<u64>().min(STORE);
             let load = if idle { 0 } else { (users * 8).min(255) as u8 };
-            self.feed(node, Input::Load { load, room: 255 - (bytes * 255 / STORE) as u8, bytes });
+            self.feed(node, Input::Load { load, free_space: 255 - (bytes * 255 / STORE) as u8, bytes });
         }
     }
 }

@@ -9,4 +9,4 @@ pub mod rng;
 pub mod scenarios;
 pub mod world;
 
-pub use world::{Laws, World};
+pub use world::{NetworkModel, World};

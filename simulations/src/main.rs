@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use imirror_simulations::report::{Series, by_size, chart, table};
 use imirror_simulations::scenarios::{ALL, Outcome};
 
-struct Wishes {
+struct Options {
     nodes: Vec<usize>,
     seeds: std::ops::Range<u64>,
     /// The scenarios to run, or `None` for all.
@@ -19,8 +19,8 @@ struct Wishes {
 }
 
 fn main() -> ExitCode {
-    let wishes = match wishes(std::env::args().skip(1)) {
-        Ok(wishes) => wishes,
+    let options = match parse_options(std::env::args().skip(1)) {
+        Ok(options) => options,
         Err(problem) => {
             eprintln!("{problem}");
             eprintln!(
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         }
     };
     let mut outcomes = Vec::new();
-    for file in &wishes.with {
+    for file in &options.with {
         match read(file) {
             Ok(some) => outcomes.extend(some),
             Err(problem) => {
@@ -39,10 +39,11 @@ fn main() -> ExitCode {
             }
         }
     }
-    let is_wished = |name: &str| wishes.scenarios.as_ref().is_none_or(|wishes| wishes.iter().any(|wish| wish == name));
+    let is_wished =
+        |name: &str| options.scenarios.as_ref().is_none_or(|options| options.iter().any(|wish| wish == name));
     for (name, scenario) in ALL.iter().filter(|(name, _)| is_wished(name)) {
-        for nodes in &wishes.nodes {
-            for seed in wishes.seeds.clone() {
+        for nodes in &options.nodes {
+            for seed in options.seeds.clone() {
                 let outcome = scenario(*nodes, seed);
                 let verdict = if outcome.wrongs.is_empty() { "ok" } else { "WRONG" };
                 eprintln!("{verdict:>5}  {name}, {nodes} nodes, seed {seed}");
@@ -52,27 +53,27 @@ fn main() -> ExitCode {
         }
     }
     println!("{}", table(&outcomes));
-    if let Some(folder) = &wishes.out
-        && let Err(problem) = write(folder, &outcomes)
+    if let Some(dir) = &options.out
+        && let Err(problem) = write(dir, &outcomes)
     {
-        eprintln!("can't write to {}: {problem}", folder.display());
+        eprintln!("can't write to {}: {problem}", dir.display());
         return ExitCode::FAILURE;
     }
     if outcomes.iter().all(|outcome| outcome.wrongs.is_empty()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn wishes(mut words: impl Iterator<Item = String>) -> Result<Wishes, String> {
-    let mut wishes = Wishes { nodes: vec![10, 100], seeds: 0..1, scenarios: None, with: Vec::new(), out: None };
+fn parse_options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
+    let mut options = Options { nodes: vec![10, 100], seeds: 0..1, scenarios: None, with: Vec::new(), out: None };
     while let Some(word) = words.next() {
         let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
         let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text} is no number"));
         match word.as_str() {
             "--nodes" => {
                 let sizes = value.split(',').map(|size| number(size).map(|size| size.clamp(3, 4000) as usize));
-                wishes.nodes = sizes.collect::<Result<_, _>>()?;
+                options.nodes = sizes.collect::<Result<_, _>>()?;
             }
             "--seeds" => {
-                wishes.seeds = match value.split_once("..") {
+                options.seeds = match value.split_once("..") {
                     Some((from, to)) => number(from)?..number(to)?,
                     None => 0..number(&value)?,
                 };
@@ -82,26 +83,26 @@ fn wishes(mut words: impl Iterator<Item = String>) -> Result<Wishes, String> {
                 if let Some(unknown) = value.split(',').find(|name| !known(name)) {
                     return Err(format!("there is no scenario {unknown}"));
                 }
-                wishes.scenarios = Some(value.split(',').map(String::from).collect());
+                options.scenarios = Some(value.split(',').map(String::from).collect());
             }
-            "--with" => wishes.with = value.split(',').map(PathBuf::from).collect(),
-            "--out" => wishes.out = Some(value.into()),
+            "--with" => options.with = value.split(',').map(PathBuf::from).collect(),
+            "--out" => options.out = Some(value.into()),
             _ => return Err(format!("what is {word}?")),
         }
     }
-    Ok(wishes)
+    Ok(options)
 }
 
 fn read(file: &Path) -> std::io::Result<Vec<Outcome>> {
     Ok(serde_json::from_slice(&std::fs::read(file)?)?)
 }
 
-fn write(folder: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
-    std::fs::create_dir_all(folder)?;
-    std::fs::write(folder.join("results.json"), serde_json::to_string(outcomes)?)?;
+fn write(dir: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    std::fs::write(dir.join("results.json"), serde_json::to_string(outcomes)?)?;
     for (file, title, across, up, series) in charts(outcomes) {
         if series.iter().any(|line| !line.points.is_empty()) {
-            std::fs::write(folder.join(file), chart(title, across, up, &series))?;
+            std::fs::write(dir.join(file), chart(title, across, up, &series))?;
         }
     }
     Ok(())

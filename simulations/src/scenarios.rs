@@ -8,10 +8,10 @@ use std::time::Duration;
 use imirror_protocol::{Input, Key, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::checks::{holders_known, inventories_agree, members_agree, unsafe_things};
+use crate::checks::{holders_known, inventories_agree, members_agree, safety_violations};
 use crate::rng::Rng;
 use crate::world::{MILLI, Micros, SECOND, World, address};
-use crate::{Laws, report::Series};
+use crate::{NetworkModel, report::Series};
 
 mod copies;
 pub use copies::{drain, loss_and_repair};
@@ -43,12 +43,12 @@ pub type Scenario = fn(usize, u64) -> Outcome;
 /// All scenarios with their names.
 pub const ALL: &[(&str, Scenario)] = &[
     ("cold start", cold_start),
-    ("cold start by one address", cold_start_by_one_address),
+    ("cold start by one address", cold_start_with_one_seed),
     ("churn", churn),
     ("split and heal", split_and_heal),
     ("release day", release_day),
     ("rolling upgrade", rolling_upgrade),
-    ("lies", lies),
+    ("lies", dishonest_nodes),
     ("clock jumps", clock_jumps),
     ("slow disk", slow_disk),
     ("drain", drain),
@@ -59,14 +59,14 @@ const MB: u64 = 1 << 20;
 /// The time within which the site must recover after the faults stop.
 const LIMIT: Duration = Duration::from_secs(90);
 
-struct Story {
+struct ScenarioRun {
     outcome: Outcome,
     world: World,
     rng: Rng,
 }
 
-impl Story {
-    fn new(scenario: &'static str, nodes: usize, seed: u64, laws: Laws) -> Self {
+impl ScenarioRun {
+    fn new(scenario: &'static str, nodes: usize, seed: u64, network: NetworkModel) -> Self {
         let outcome = Outcome {
             scenario: scenario.into(),
             nodes,
@@ -76,15 +76,15 @@ impl Story {
             series: Vec::new(),
             wrongs: Vec::new(),
         };
-        Self { outcome, world: World::new(laws, nodes, seed), rng: Rng::seeded(!seed) }
+        Self { outcome, world: World::new(network, nodes, seed), rng: Rng::seeded(!seed) }
     }
 
     /// Starts all nodes within 100 ms and waits until they agree on the members.
-    fn started(scenario: &'static str, nodes: usize, seed: u64, laws: Laws) -> Self {
-        let mut story = Self::new(scenario, nodes, seed, laws);
-        story.start_all();
-        story.expect("membership", Duration::from_secs(30), members_agree);
-        story
+    fn started(scenario: &'static str, nodes: usize, seed: u64, network: NetworkModel) -> Self {
+        let mut run = Self::new(scenario, nodes, seed, network);
+        run.start_all();
+        run.expect("membership", Duration::from_secs(30), members_agree);
+        run
     }
 
     fn start_all(&mut self) {
@@ -98,20 +98,20 @@ impl Story {
 
     fn fetches_per_object(&mut self) {
         let data = &self.world.data;
-        let (fetches, needless) = (data.upstream_fetches.values().sum::<u64>() as f64, data.needless as f64);
+        let (fetches, needless) = (data.upstream_fetches.values().sum::<u64>() as f64, data.redundant as f64);
         let objects = data.upstream_fetches.len().max(1) as f64;
         let repeated = data.repeated.clone();
         let (moved, sizes) = data.upstream_fetches.keys().fold((0, 0), |(moved, sizes), key| {
             let bytes = data.upstream_bytes.get(key).copied().unwrap_or(0);
             (moved + bytes, sizes + data.size_of(*key))
         });
-        self.figure("upstream bytes / size of the objects", moved as f64 / sizes.max(1) as f64);
-        repeated.into_iter().for_each(|(why, count)| self.figure(why, count as f64 / objects));
-        self.figure("upstream fetches per object", fetches / objects);
-        self.figure("needless upstream fetches per object", needless / objects);
+        self.record_measurement("upstream bytes / size of the objects", moved as f64 / sizes.max(1) as f64);
+        repeated.into_iter().for_each(|(why, count)| self.record_measurement(why, count as f64 / objects));
+        self.record_measurement("upstream fetches per object", fetches / objects);
+        self.record_measurement("needless upstream fetches per object", needless / objects);
     }
 
-    fn figure(&mut self, name: &'static str, value: f64) {
+    fn record_measurement(&mut self, name: &'static str, value: f64) {
         self.outcome.figures.insert(name.into(), value);
     }
 
@@ -133,30 +133,31 @@ impl Story {
     /// Checks that the site recovers, then makes all nodes request the same new object at once.
     fn end(mut self) -> Outcome {
         self.expect("agreement about members", LIMIT, members_agree);
-        self.expect("end of downloads", LIMIT, |world| world.data.is_quiet());
+        self.expect("end of downloads", LIMIT, |world| world.data.is_idle());
         self.expect("agreement about inventories", LIMIT, inventories_agree);
         // Coordinators that were unresponsive during the faults are skipped for another second.
         self.world.run(Duration::from_secs(3));
-        self.everybody_at_once();
-        self.outcome.wrongs.extend(unsafe_things(&self.world));
+        self.request_from_all_nodes();
+        self.outcome.wrongs.extend(safety_violations(&self.world));
         self.outcome
     }
 
-    fn everybody_at_once(&mut self) {
+    fn request_from_all_nodes(&mut self) {
         let key = key(u64::MAX);
         self.world.publish(key, 2 * MB);
-        let sound: Vec<usize> = self.world.running().into_iter().filter(|node| !self.world.nodes[*node].liar).collect();
+        let sound: Vec<usize> =
+            self.world.running().into_iter().filter(|node| !self.world.nodes[*node].is_dishonest).collect();
         for node in sound {
             self.world.request(node, key);
         }
-        self.expect("end of the last download", LIMIT, |world| world.data.is_quiet());
+        self.expect("end of the last download", LIMIT, |world| world.data.is_idle());
         let fetches = self.world.data.upstream_fetches.get(&key).copied().unwrap_or(0);
-        let lossy = self.world.laws.loss > 0 || self.world.nodes.iter().any(|node| node.liar);
+        let lossy = self.world.network.loss > 0 || self.world.nodes.iter().any(|node| node.is_dishonest);
         if fetches != 1 && !lossy {
             self.outcome.wrongs.push(format!("everybody wanted one thing and upstream sent it {fetches} times"));
         }
         self.expect("agreement about holders", LIMIT, |world| holders_known(world, key));
-        self.figure("upstream fetches of the last object", fetches as f64);
+        self.record_measurement("upstream fetches of the last object", fetches as f64);
     }
 
     /// Measures the gossip traffic of an idle site, in bytes per second per node.
@@ -179,126 +180,126 @@ impl Story {
 /// Starts all nodes at once, then measures how fast all nodes learn of a cached object and how much an idle site
 /// gossips.
 pub fn cold_start(nodes: usize, seed: u64) -> Outcome {
-    let mut story = Story::new("cold start", nodes, seed, Laws::default());
-    story.start_all();
+    let mut run = ScenarioRun::new("cold start", nodes, seed, NetworkModel::default());
+    run.start_all();
     let mut points = Vec::new();
-    let began = story.world.now;
-    let took = story.expect("membership", Duration::from_secs(30), |world| {
+    let began = run.world.now;
+    let took = run.expect("membership", Duration::from_secs(30), |world| {
         let known: usize = world.running().iter().map(|node| members_of(world, *node)).sum();
         points.push(((world.now - began) as f64 / 1e6, known as f64 / (nodes * (nodes - 1).max(1)) as f64));
         members_agree(world)
     });
-    story.figure("membership s", took.as_secs_f64());
-    story.outcome.series.push(Series { name: format!("{nodes} nodes"), points });
-    story.figure(
+    run.record_measurement("membership s", took.as_secs_f64());
+    run.outcome.series.push(Series { name: format!("{nodes} nodes"), points });
+    run.record_measurement(
         "bytes sent by each node at the start",
-        story.world.nodes.iter().map(|node| node.sent).sum::<u64>() as f64 / nodes as f64,
+        run.world.nodes.iter().map(|node| node.sent).sum::<u64>() as f64 / nodes as f64,
     );
-    story.world.run(Duration::from_secs(3));
+    run.world.run(Duration::from_secs(3));
     let stored = key(1);
-    story.world.put(0, stored);
+    run.world.put(0, stored);
     let took =
-        story.expect("knowledge of a stored object", Duration::from_secs(10), |world| holders_known(world, stored));
-    story.figure("stored object known to all s", took.as_secs_f64());
-    story.world.run(Duration::from_secs(5));
-    let gossip = story.idle_gossip(20);
-    story.figure("gossip after the start B/s/node", gossip);
+        run.expect("knowledge of a stored object", Duration::from_secs(10), |world| holders_known(world, stored));
+    run.record_measurement("stored object known to all s", took.as_secs_f64());
+    run.world.run(Duration::from_secs(5));
+    let gossip = run.idle_gossip(20);
+    run.record_measurement("gossip after the start B/s/node", gossip);
     // A new `Head` is repeated for a minute, so wait before measuring the steady state.
-    story.world.run(Duration::from_secs(40));
-    let gossip = story.idle_gossip(20);
-    story.figure("idle gossip B/s/node", gossip);
-    story.end()
+    run.world.run(Duration::from_secs(40));
+    let gossip = run.idle_gossip(20);
+    run.record_measurement("idle gossip B/s/node", gossip);
+    run.end()
 }
 
 /// Starts all nodes at once, with a single seed address and no other discovery.
-pub fn cold_start_by_one_address(nodes: usize, seed: u64) -> Outcome {
-    let mut story = Story::new("cold start by one address", nodes, seed, Laws::default());
+pub fn cold_start_with_one_seed(nodes: usize, seed: u64) -> Outcome {
+    let mut run = ScenarioRun::new("cold start by one address", nodes, seed, NetworkModel::default());
     for node in 0..nodes {
-        story.world.configure(node, |config| config.seeds = vec![address(0)]);
-        story.world.start(node);
+        run.world.configure(node, |config| config.seeds = vec![address(0)]);
+        run.world.start(node);
     }
-    let took = story.expect("membership", Duration::from_secs(30), members_agree);
-    story.figure("membership s", took.as_secs_f64());
-    story.end()
+    let took = run.expect("membership", Duration::from_secs(30), members_agree);
+    run.record_measurement("membership s", took.as_secs_f64());
+    run.end()
 }
 
 /// Crashes, freezes and restarts nodes while clients send requests.
 pub fn churn(nodes: usize, seed: u64) -> Outcome {
     let mut chance = Rng::seeded(seed ^ 0xc4);
-    let laws = Laws {
+    let network = NetworkModel {
         latency: (100, 200 + chance.below(4 * MILLI)),
         loss: (chance.below(3) * 10_000) as u32,
-        ..Laws::default()
+        ..NetworkModel::default()
     };
-    let mut story = Story::started("churn", nodes, seed, laws);
+    let mut run = ScenarioRun::started("churn", nodes, seed, network);
     let seeds = vec![address(0), address(nodes - 1)];
-    (0..nodes).for_each(|node| story.world.configure(node, |config| config.seeds = seeds.clone()));
+    (0..nodes).for_each(|node| run.world.configure(node, |config| config.seeds = seeds.clone()));
     let keys: Vec<Key> = (0..30).map(key).collect();
     for key in &keys {
-        let size = 100_000 + story.rng.below(10 * MB);
-        story.world.publish(*key, size);
+        let size = 100_000 + run.rng.below(10 * MB);
+        run.world.publish(*key, size);
     }
     for _ in 0..120 {
         // Skew the requests towards the first few keys.
-        let wanted = story.rng.below(30) * story.rng.below(30) / 30;
-        if let Some(node) = story.any_running() {
-            story.world.request(node, keys[wanted as usize]);
+        let wanted = run.rng.below(30) * run.rng.below(30) / 30;
+        if let Some(node) = run.any_running() {
+            run.world.request(node, keys[wanted as usize]);
         }
-        let node = story.rng.below(nodes as u64) as usize;
-        let up = story.world.nodes[node].cluster.is_some();
-        match story.rng.below(12) {
-            0 if up && story.world.running().len() > 1 => story.world.crash(node),
-            1 if up && story.world.running().len() > 1 => story.world.leave(node),
+        let node = run.rng.below(nodes as u64) as usize;
+        let up = run.world.nodes[node].cluster.is_some();
+        match run.rng.below(12) {
+            0 if up && run.world.running().len() > 1 => run.world.crash(node),
+            1 if up && run.world.running().len() > 1 => run.world.leave(node),
             2 if up => {
-                let micros = story.rng.below(6 * SECOND);
-                story.world.freeze(node, micros);
+                let micros = run.rng.below(6 * SECOND);
+                run.world.freeze(node, micros);
             }
-            3..=7 if !up => story.world.start(node),
-            8 if up && story.world.responds(node) => {
+            3..=7 if !up => run.world.start(node),
+            8 if up && run.world.responds(node) => {
                 // Evict in the daemon's order: duplicates first, starting with those that another node is responsible
                 // for keeping.
-                let mut stored: Vec<Key> = story.world.data.stored_at(node).collect();
-                let cluster = story.world.nodes[node].cluster.as_ref();
+                let mut stored: Vec<Key> = run.world.data.stored_at(node).collect();
+                let cluster = run.world.nodes[node].cluster.as_ref();
                 let is_had = |key| cluster.map(|cluster| (cluster.copies_elsewhere(key) > 0, cluster.is_spare(key)));
                 stored.sort_by_key(|key| Reverse(is_had(*key)));
-                stored.into_iter().take(3).for_each(|key| story.world.evict(node, key));
+                stored.into_iter().take(3).for_each(|key| run.world.evict(node, key));
             }
             _ => {}
         }
-        let pause = story.rng.below(SECOND);
-        story.world.run(Duration::from_micros(pause));
+        let pause = run.rng.below(SECOND);
+        run.world.run(Duration::from_micros(pause));
     }
     (0..nodes)
-        .filter(|node| story.world.nodes[*node].cluster.is_none())
+        .filter(|node| run.world.nodes[*node].cluster.is_none())
         .collect::<Vec<_>>()
         .into_iter()
-        .for_each(|node| story.world.start(node));
-    story.fetches_per_object();
-    story.end()
+        .for_each(|node| run.world.start(node));
+    run.fetches_per_object();
+    run.end()
 }
 
 /// Partitions the site into two halves that keep serving, and then heals the partition.
 pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
-    let mut story = Story::started("split and heal", nodes, seed, Laws::default());
+    let mut run = ScenarioRun::started("split and heal", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key).collect();
-    keys.iter().for_each(|key| story.world.publish(*key, MB));
+    keys.iter().for_each(|key| run.world.publish(*key, MB));
     for round in 0..2 {
-        (0..nodes).filter(|node| node % 2 == 1).for_each(|node| story.world.set_island(node, 1));
+        (0..nodes).filter(|node| node % 2 == 1).for_each(|node| run.world.set_partition(node, 1));
         for key in &keys {
-            let node = story.rng.below(nodes as u64) as usize;
-            story.world.request(node, *key);
-            story.world.run(Duration::from_millis(300));
+            let node = run.rng.below(nodes as u64) as usize;
+            run.world.request(node, *key);
+            run.world.run(Duration::from_millis(300));
         }
-        let took = story.expect("agreement within the halves", LIMIT, members_agree);
-        story.figure("split noticed s", took.as_secs_f64() + 3.0);
+        let took = run.expect("agreement within the halves", LIMIT, members_agree);
+        run.record_measurement("split noticed s", took.as_secs_f64() + 3.0);
         // The pause can be shorter or longer than the idle timeout of connections.
-        let pause = 1 + story.rng.below(20);
-        story.world.run(Duration::from_secs(pause));
-        (0..nodes).for_each(|node| story.world.set_island(node, 0));
-        let took = story.expect("one site again", LIMIT, members_agree);
-        story.figure(if round == 0 { "first healing s" } else { "second healing s" }, took.as_secs_f64());
+        let pause = 1 + run.rng.below(20);
+        run.world.run(Duration::from_secs(pause));
+        (0..nodes).for_each(|node| run.world.set_partition(node, 0));
+        let took = run.expect("one site again", LIMIT, members_agree);
+        run.record_measurement(if round == 0 { "first healing s" } else { "second healing s" }, took.as_secs_f64());
     }
-    story.end()
+    run.end()
 }
 
 /// Makes twenty clients per node request the same uncached 500 MB object at once.
@@ -308,23 +309,23 @@ pub fn release_day(nodes: usize, seed: u64) -> Outcome {
 
 /// Runs the release day scenario with the given number of clients and object size.
 pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
-    let mut story = Story::started("release day", nodes, seed, Laws::default());
+    let mut run = ScenarioRun::started("release day", nodes, seed, NetworkModel::default());
     let wanted = key(1);
-    story.world.publish(wanted, size);
+    run.world.publish(wanted, size);
     // All clients have random addresses and run the same setup command, which names one node.
-    let named = story.rng.below(nodes as u64) as usize;
+    let named = run.rng.below(nodes as u64) as usize;
     for client in 0..clients {
-        let address = story.rng.next();
-        let site = story.world.nodes[named].cluster.as_mut();
-        let first = site.and_then(|cluster| cluster.nodes_for_new(address).first().copied());
-        let node = first.map_or(named, |(id, _)| story.world.index(id));
-        story.world.request(node, wanted);
+        let address = run.rng.next();
+        let site = run.world.nodes[named].cluster.as_mut();
+        let first = site.and_then(|cluster| cluster.nodes_for_new_client(address).first().copied());
+        let node = first.map_or(named, |(id, _)| run.world.index(id));
+        run.world.request(node, wanted);
         if client % nodes == 0 {
-            story.world.run(Duration::from_millis(10));
+            run.world.run(Duration::from_millis(10));
         }
     }
-    story.expect("end of the release", Duration::from_secs(3600), |world| world.data.is_quiet());
-    let data = &story.world.data;
+    run.expect("end of the release", Duration::from_secs(3600), |world| world.data.is_idle());
+    let data = &run.world.data;
     let bytes = data.upstream_bytes.get(&wanted).copied().unwrap_or(0);
     let served: Vec<u64> = (0..nodes).map(|node| data.served.get(&node).copied().unwrap_or(0)).collect();
     let mean = served.iter().sum::<u64>() as f64 / nodes as f64;
@@ -336,8 +337,8 @@ pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
     // client plus, on average, one for a peer.
     let mut clients_of = vec![0; nodes];
     data.waits.iter().for_each(|(node, _)| clients_of[*node] += 1);
-    let of_uplink = size as f64 / story.world.laws.uplink as f64;
-    let of_line = |clients: u64| (((clients + 1) * size) as f64 / story.world.laws.line as f64).max(of_uplink);
+    let of_uplink = size as f64 / run.world.network.uplink as f64;
+    let of_line = |clients: u64| (((clients + 1) * size) as f64 / run.world.network.line as f64).max(of_uplink);
     let need = of_line(clients_of.iter().copied().max().unwrap_or(0));
     let beyond_own_line = data.waits.iter().map(|(node, took)| *took as f64 / 1e6 / of_line(clients_of[*node]));
     let beyond_own_line = beyond_own_line.fold(0.0, f64::max);
@@ -345,139 +346,139 @@ pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
     sorted.sort_unstable();
     let points =
         sorted.iter().enumerate().map(|(place, served)| (place as f64 / nodes as f64, *served as f64 / mean)).collect();
-    story.outcome.series.push(Series { name: format!("{nodes} nodes"), points });
-    story.figure("upstream copies", bytes as f64 / size as f64);
-    story.figure("busiest node / mean", most / mean);
-    story.figure("last client s", last);
-    story.figure("last client / what the wires need", last / need);
-    story.figure("median client / what the wires need", median / need);
-    story.figure("slowest client / what its own node's line needs", beyond_own_line);
+    run.outcome.series.push(Series { name: format!("{nodes} nodes"), points });
+    run.record_measurement("upstream copies", bytes as f64 / size as f64);
+    run.record_measurement("busiest node / mean", most / mean);
+    run.record_measurement("last client s", last);
+    run.record_measurement("last client / what the wires need", last / need);
+    run.record_measurement("median client / what the wires need", median / need);
+    run.record_measurement("slowest client / what its own node's line needs", beyond_own_line);
     if bytes > size * 105 / 100 {
-        story.outcome.wrongs.push(format!("upstream sent {:.2} times what it had", bytes as f64 / size as f64));
+        run.outcome.wrongs.push(format!("upstream sent {:.2} times what it had", bytes as f64 / size as f64));
     }
-    story.end()
+    run.end()
 }
 
 /// Restarts each node with a newer protocol version, one at a time and under load.
 pub fn rolling_upgrade(nodes: usize, seed: u64) -> Outcome {
-    let mut story = Story::started("rolling upgrade", nodes, seed, Laws::default());
+    let mut run = ScenarioRun::started("rolling upgrade", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key).collect();
-    keys.iter().for_each(|key| story.world.publish(*key, MB));
+    keys.iter().for_each(|key| run.world.publish(*key, MB));
     let seeds = vec![address(0), address(nodes - 1)];
     for node in 0..nodes {
-        story.world.configure(node, |config| {
-            config.speaks = 1..=2;
+        run.world.configure(node, |config| {
+            config.versions = 1..=2;
             config.seeds = seeds.clone();
         });
-        offer_all(&mut story.world, node);
-        story.world.run(Duration::from_secs(1));
-        story.world.leave(node);
+        offer_all(&mut run.world, node);
+        run.world.run(Duration::from_secs(1));
+        run.world.leave(node);
         for _ in 0..3 {
-            let wanted = keys[story.rng.below(10) as usize];
-            if let Some(at) = story.any_running() {
-                story.world.request(at, wanted);
+            let wanted = keys[run.rng.below(10) as usize];
+            if let Some(at) = run.any_running() {
+                run.world.request(at, wanted);
             }
-            story.world.run(Duration::from_millis(400));
+            run.world.run(Duration::from_millis(400));
         }
-        story.world.start(node);
+        run.world.start(node);
         // The node's clients return as soon as it has started.
-        let wanted = keys[story.rng.below(10) as usize];
-        story.world.request(node, wanted);
-        story.world.run(Duration::from_secs(2));
+        let wanted = keys[run.rng.below(10) as usize];
+        run.world.request(node, wanted);
+        run.world.run(Duration::from_secs(2));
     }
-    let fetches: u64 = story.world.data.upstream_fetches.values().sum();
-    let objects = story.world.data.upstream_fetches.len();
-    story.fetches_per_object();
+    let fetches: u64 = run.world.data.upstream_fetches.values().sum();
+    let objects = run.world.data.upstream_fetches.len();
+    run.fetches_per_object();
     if fetches as usize > objects {
-        story.outcome.wrongs.push(format!("{objects} objects were fetched {fetches} times"));
+        run.outcome.wrongs.push(format!("{objects} objects were fetched {fetches} times"));
     }
-    story.end()
+    run.end()
 }
 
 /// Makes one node in five dishonest. These nodes advertise objects falsely, serve corrupt bytes, ignore their download
 /// leases and send invalid messages.
-pub fn lies(nodes: usize, seed: u64) -> Outcome {
-    let mut story = Story::started("lies", nodes, seed, Laws::default());
+pub fn dishonest_nodes(nodes: usize, seed: u64) -> Outcome {
+    let mut run = ScenarioRun::started("lies", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..20).map(key).collect();
-    keys.iter().for_each(|key| story.world.publish(*key, MB));
+    keys.iter().for_each(|key| run.world.publish(*key, MB));
     let liars = (nodes / 5).max(1);
     (0..liars).for_each(|node| {
-        story.world.nodes[node].liar = true;
-        keys.iter().for_each(|key| story.world.put(node, *key));
+        run.world.nodes[node].is_dishonest = true;
+        keys.iter().for_each(|key| run.world.put(node, *key));
     });
-    story.world.run(Duration::from_secs(3));
+    run.world.run(Duration::from_secs(3));
     for wanted in &keys {
         for _ in 0..3 {
-            let node = liars + story.rng.below((nodes - liars) as u64) as usize;
-            story.world.request(node, *wanted);
+            let node = liars + run.rng.below((nodes - liars) as u64) as usize;
+            run.world.request(node, *wanted);
         }
-        let (liar, victim) = (story.rng.below(liars as u64) as usize, story.rng.below(nodes as u64) as usize);
-        let noise: Vec<u8> = (0..story.rng.below(40)).map(|_| story.rng.next() as u8).collect();
-        story.world.inject(liar, victim, noise);
-        story.world.run(Duration::from_millis(500));
+        let (liar, victim) = (run.rng.below(liars as u64) as usize, run.rng.below(nodes as u64) as usize);
+        let noise: Vec<u8> = (0..run.rng.below(40)).map(|_| run.rng.next() as u8).collect();
+        run.world.inject(liar, victim, noise);
+        run.world.run(Duration::from_millis(500));
     }
-    story.expect("end of downloads", LIMIT, |world| world.data.is_quiet());
-    story.figure("wrong bytes noticed", story.world.data.lies as f64);
-    story.fetches_per_object();
-    story.end()
+    run.expect("end of downloads", LIMIT, |world| world.data.is_idle());
+    run.record_measurement("wrong bytes noticed", run.world.data.lies as f64);
+    run.fetches_per_object();
+    run.end()
 }
 
 /// Makes clocks jump forward, and restarts nodes with clocks that have gone back.
 pub fn clock_jumps(nodes: usize, seed: u64) -> Outcome {
-    let mut story = Story::started("clock jumps", nodes, seed, Laws::default());
+    let mut run = ScenarioRun::started("clock jumps", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key).collect();
-    keys.iter().for_each(|key| story.world.publish(*key, MB));
+    keys.iter().for_each(|key| run.world.publish(*key, MB));
     for wanted in &keys {
-        let node = story.rng.below(nodes as u64) as usize;
-        let jump = 1 << story.rng.below(42);
-        match story.rng.below(3) {
+        let node = run.rng.below(nodes as u64) as usize;
+        let jump = 1 << run.rng.below(42);
+        match run.rng.below(3) {
             0 => {
-                story.world.crash(node);
-                story.world.run(Duration::from_millis(500));
-                story.world.start_in_the_past(node);
-                story.world.announce(node);
+                run.world.crash(node);
+                run.world.run(Duration::from_millis(500));
+                run.world.start_in_the_past(node);
+                run.world.announce(node);
             }
-            _ => story.world.jump_clock(node, jump),
+            _ => run.world.jump_clock(node, jump),
         }
-        if let Some(at) = story.any_running() {
-            story.world.request(at, *wanted);
-            story.world.confirm(at, *wanted, Duration::from_secs(1));
+        if let Some(at) = run.any_running() {
+            run.world.request(at, *wanted);
+            run.world.confirm(at, *wanted, Duration::from_secs(1));
         }
-        story.world.run(Duration::from_secs(1));
+        run.world.run(Duration::from_secs(1));
     }
-    story.end()
+    run.end()
 }
 
 /// Gives one node in five a disk that stalls every other second. Healthy nodes have copies of the same objects.
 pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
-    let mut story = Story::started("slow disk", nodes, seed, Laws::default());
+    let mut run = ScenarioRun::started("slow disk", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..20).map(key).collect();
     let slow = (nodes / 5).max(1);
     let any_sound = |rng: &mut Rng| slow + rng.below((nodes - slow) as u64) as usize;
-    (0..slow).for_each(|node| story.world.nodes[node].slow_disk = true);
+    (0..slow).for_each(|node| run.world.nodes[node].slow_disk = true);
     for (number, wanted) in keys.iter().enumerate() {
-        story.world.publish(*wanted, MB);
-        story.world.put(number % slow, *wanted);
-        let other = any_sound(&mut story.rng);
-        story.world.put(other, *wanted);
+        run.world.publish(*wanted, MB);
+        run.world.put(number % slow, *wanted);
+        let other = any_sound(&mut run.rng);
+        run.world.put(other, *wanted);
     }
-    story.world.run(Duration::from_secs(3));
+    run.world.run(Duration::from_secs(3));
     for wanted in &keys {
         for _ in 0..3 {
-            let node = any_sound(&mut story.rng);
-            story.world.request(node, *wanted);
+            let node = any_sound(&mut run.rng);
+            run.world.request(node, *wanted);
         }
-        story.world.run(Duration::from_millis(300));
+        run.world.run(Duration::from_millis(300));
     }
-    story.expect("end of downloads", LIMIT, |world| world.data.is_quiet());
-    let slowest = story.world.data.slowest();
-    story.figure("slowest client s", slowest);
-    story.fetches_per_object();
-    if !story.world.data.upstream_fetches.is_empty() {
-        story.outcome.wrongs.push("what a sound node had was fetched from upstream".into());
+    run.expect("end of downloads", LIMIT, |world| world.data.is_idle());
+    let slowest = run.world.data.slowest();
+    run.record_measurement("slowest client s", slowest);
+    run.fetches_per_object();
+    if !run.world.data.upstream_fetches.is_empty() {
+        run.outcome.wrongs.push("what a sound node had was fetched from upstream".into());
     }
-    (0..slow).for_each(|node| story.world.nodes[node].slow_disk = false);
-    story.end()
+    (0..slow).for_each(|node| run.world.nodes[node].slow_disk = false);
+    run.end()
 }
 
 fn members_of(world: &World, node: usize) -> usize {

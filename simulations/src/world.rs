@@ -9,9 +9,11 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use imirror_protocol::{Cluster, Config, ConnectionId, Incarnation, Input, Instant, Key, Lane, NodeId, Output, Why};
+use imirror_protocol::{
+    Cluster, Config, ConnectionId, Incarnation, Input, Instant, Key, Lane, NodeId, Output, PeerFault,
+};
 
-use crate::data::Data;
+use crate::data::DataPlane;
 use crate::rng::Rng;
 
 /// Microseconds since the start of the simulation.
@@ -23,9 +25,9 @@ pub const SECOND: Micros = 1_000_000;
 pub const MILLI: Micros = 1_000;
 
 /// The idle timeout of a connection.
-const IDLE: Micros = 10 * SECOND;
+const IDLE_TIMEOUT: Micros = 10 * SECOND;
 /// Timeout for a dial that gets no response.
-const DIAL_FAILS: Micros = SECOND;
+const DIAL_TIMEOUT: Micros = SECOND;
 /// The size of the IP, UDP and QUIC headers of each message, in bytes.
 const HEADERS: u64 = 48;
 /// The maximum number of outputs for one input. More than this counts as a violation.
@@ -33,7 +35,7 @@ const OUTPUTS_MAX: usize = 20_000;
 
 /// The parameters of the simulated network.
 #[derive(Clone, Debug)]
-pub struct Laws {
+pub struct NetworkModel {
     /// The minimum and maximum one-way latency.
     pub latency: (Micros, Micros),
     /// The packet loss rate, in parts per million.
@@ -46,7 +48,7 @@ pub struct Laws {
     pub upstream_latency: Micros,
 }
 
-impl Default for Laws {
+impl Default for NetworkModel {
     fn default() -> Self {
         Self { latency: (100, 500), loss: 0, line: 125_000_000, uplink: 12_500_000, upstream_latency: 30 * MILLI }
     }
@@ -64,7 +66,7 @@ pub struct Node {
     lives: u64,
     started: Micros,
     /// The node's network partition. It can reach only nodes in the same partition.
-    pub island: u8,
+    pub partition: u8,
     frozen_until: Micros,
     wake: Option<Micros>,
     connections: BTreeMap<NodeId, Vec<u64>>,
@@ -75,11 +77,11 @@ pub struct Node {
     /// The bytes that the node has sent in control messages, including packet headers.
     pub sent: u64,
     /// The peers that the node reported as misbehaving, with the reasons.
-    pub complaints: Vec<(NodeId, Why)>,
+    pub reported_faults: Vec<(NodeId, PeerFault)>,
     /// The number of times that the node reported a duplicate identity.
     pub duplicates: u64,
     /// Whether the node is dishonest. See [`crate::data`].
-    pub liar: bool,
+    pub is_dishonest: bool,
     /// Whether the node's disk stalls every other second.
     pub slow_disk: bool,
 }
@@ -103,20 +105,20 @@ enum Event {
     Deliver { at: usize, connection: u64, bytes: Vec<u8> },
     Closed { at: usize, connection: u64 },
     TimedOut { connection: u64, cut: Micros },
-    UpstreamSays { at: usize, key: Key, life: u64 },
+    UpstreamResponse { at: usize, key: Key, life: u64 },
     Pump,
 }
 
 /// The complete state of a simulation.
 pub struct World {
     /// The network parameters.
-    pub laws: Laws,
+    pub network: NetworkModel,
     /// The current simulation time.
     pub now: Micros,
     /// All nodes, including those that are down.
     pub nodes: Vec<Node>,
     /// The model of caches, downloads and clients.
-    pub data: Data,
+    pub data: DataPlane,
     pub(crate) rng: Rng,
     queue: BinaryHeap<Reverse<(Micros, u64)>>,
     events: BTreeMap<u64, Event>,
@@ -130,14 +132,14 @@ pub struct World {
     /// The bytes sent by all nodes, including packet headers, by [`imirror_protocol::message::Message::kind`].
     pub sent_by_kind: BTreeMap<u8, u64>,
     /// The violated conditions.
-    pub wrongs: Vec<String>,
+    pub violations: Vec<String>,
     /// A hash of all delivered messages and their times. Two runs with the same seed must produce the same value.
     pub trace: u64,
 }
 
 impl World {
     /// Creates a simulation with `count` nodes, all of which are down.
-    pub fn new(laws: Laws, count: usize, seed: u64) -> Self {
+    pub fn new(network: NetworkModel, count: usize, seed: u64) -> Self {
         let mut rng = Rng::seeded(seed);
         let node = |number: usize| Node {
             id: NodeId::of_public_key(&[seed.to_le_bytes(), (number as u64).to_le_bytes()].concat()),
@@ -145,7 +147,7 @@ impl World {
             clock: rng.below(1 << 40),
             lives: (1 << 40) + rng.below(1000),
             started: 0,
-            island: 0,
+            partition: 0,
             frozen_until: 0,
             wake: None,
             connections: BTreeMap::new(),
@@ -153,18 +155,18 @@ impl World {
             config: Config { addresses: vec![address(number)], ..Config::default() },
             remembered: BTreeSet::new(),
             sent: 0,
-            complaints: Vec::new(),
+            reported_faults: Vec::new(),
             duplicates: 0,
-            liar: false,
+            is_dishonest: false,
             slow_disk: false,
         };
         let nodes: Vec<Node> = (0..count).map(node).collect();
         let indices = nodes.iter().enumerate().map(|(number, node)| (node.id, number)).collect();
         Self {
-            laws,
+            network,
             now: 0,
             nodes,
-            data: Data::default(),
+            data: DataPlane::default(),
             rng,
             queue: BinaryHeap::new(),
             events: BTreeMap::new(),
@@ -175,7 +177,7 @@ impl World {
             pumping: false,
             delivered: 0,
             sent_by_kind: BTreeMap::new(),
-            wrongs: Vec::new(),
+            violations: Vec::new(),
             trace: 0,
         }
     }
@@ -269,15 +271,15 @@ impl World {
     }
 
     /// Moves a node to a network partition.
-    pub fn set_island(&mut self, number: usize, island: u8) {
-        self.nodes[number].island = island;
+    pub fn set_partition(&mut self, number: usize, island: u8) {
+        self.nodes[number].partition = island;
         self.check_connections();
     }
 
     /// Returns whether packets from node `from` reach node `to`.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         let (from, to) = (&self.nodes[from], &self.nodes[to]);
-        from.island == to.island && from.cluster.is_some() && to.cluster.is_some()
+        from.partition == to.partition && from.cluster.is_some() && to.cluster.is_some()
     }
 
     /// Returns whether a node is running and not frozen.
@@ -313,7 +315,7 @@ impl World {
             self.queue.pop();
             self.now = at;
             if let Some(event) = self.events.remove(&number) {
-                self.happen(event);
+                self.handle_event(event);
             }
         }
         self.now = end;
@@ -342,14 +344,14 @@ impl World {
         let outputs: Vec<Output> = std::iter::from_fn(|| cluster.poll_output()).collect();
         let deadline = cluster.poll_deadline().map(|at| (at.as_micros() - node.clock).max(self.now));
         if outputs.len() > OUTPUTS_MAX {
-            self.wrongs.push(format!("{} outputs at once", outputs.len()));
+            self.violations.push(format!("{} outputs at once", outputs.len()));
         }
         if let Some(at) = deadline.filter(|at| node.wake.is_none_or(|wake| *at < wake)) {
             node.wake = Some(at);
             self.schedule(at, Event::Wake(number));
         }
         for output in outputs {
-            self.carry_out(number, output);
+            self.execute(number, output);
         }
     }
 
@@ -361,28 +363,28 @@ impl World {
     }
 
     /// Schedules upstream's response to a node's revalidation request.
-    fn ask_upstream(&mut self, number: usize, key: Key) {
+    fn schedule_revalidation(&mut self, number: usize, key: Key) {
         self.data.questions += 1;
         let life = self.nodes[number].lives;
-        self.schedule(self.now + self.laws.upstream_latency, Event::UpstreamSays { at: number, key, life });
+        self.schedule(self.now + self.network.upstream_latency, Event::UpstreamResponse { at: number, key, life });
     }
 
-    fn carry_out(&mut self, number: usize, output: Output) {
+    fn execute(&mut self, number: usize, output: Output) {
         match output {
             Output::Send { to, frame, lane } => self.send(number, to, frame, lane),
             Output::Dial(address) => self.dial(number, address),
             Output::Disconnect { connection, .. } => self.close(number, connection.0),
-            Output::Misbehaved { peer, why } => self.nodes[number].complaints.push((peer, why)),
+            Output::Misbehaved { peer, why } => self.nodes[number].reported_faults.push((peer, why)),
             Output::DuplicateIdentity => self.nodes[number].duplicates += 1,
-            Output::AskUpstream(key) => self.ask_upstream(number, key),
-            other => self.moved(number, other),
+            Output::Revalidate(key) => self.schedule_revalidation(number, key),
+            other => self.handle_output(number, other),
         }
     }
 
     fn dial(&mut self, from: usize, address: SocketAddr) {
         let to = number_of(address);
         let latency = self.latency();
-        match to.filter(|to| self.reaches(from, *to) && !self.rng.happens(self.laws.loss)) {
+        match to.filter(|to| self.reaches(from, *to) && !self.rng.happens(self.network.loss)) {
             Some(to) => self.schedule(self.now + latency, Event::Dialled { from, to }),
             None => self.dial_fails(from, address),
         }
@@ -390,7 +392,7 @@ impl World {
 
     fn dial_fails(&mut self, at: usize, address: SocketAddr) {
         let life = self.nodes[at].lives;
-        self.schedule(self.now + DIAL_FAILS, Event::DialFailed { at, address, life });
+        self.schedule(self.now + DIAL_TIMEOUT, Event::DialFailed { at, address, life });
     }
 
     fn send(&mut self, from: usize, to: NodeId, bytes: Vec<u8>, lane: Lane) {
@@ -399,9 +401,9 @@ impl World {
         let size = bytes.len() as u64 + HEADERS;
         node.sent += size;
         *self.sent_by_kind.entry(bytes.first().copied().unwrap_or_default()).or_default() += size;
-        node.line_free = node.line_free.max(self.now) + size * SECOND / self.laws.line;
+        node.line_free = node.line_free.max(self.now) + size * SECOND / self.network.line;
         let ready = node.line_free;
-        let lost = self.rng.happens(self.laws.loss);
+        let lost = self.rng.happens(self.network.loss);
         let latency = self.latency();
         let Some(connection) = self.connections.get_mut(&number) else { return };
         let end = usize::from(connection.ends[0] == from);
@@ -461,7 +463,7 @@ impl World {
             } else if !whole && connection.cut.is_none() {
                 connection.cut = Some(self.now);
                 let cut = self.now;
-                self.schedule(self.now + IDLE, Event::TimedOut { connection: id, cut });
+                self.schedule(self.now + IDLE_TIMEOUT, Event::TimedOut { connection: id, cut });
             }
         }
     }
@@ -472,14 +474,14 @@ impl World {
         self.nodes[number].connections.get(&self.nodes[other].id).is_some_and(|known| known.contains(&id))
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let at = match &event {
             Event::Wake(at)
             | Event::Connected { at, .. }
             | Event::DialFailed { at, .. }
             | Event::Deliver { at, .. }
             | Event::Closed { at, .. }
-            | Event::UpstreamSays { at, .. } => Some(*at),
+            | Event::UpstreamResponse { at, .. } => Some(*at),
             Event::Dialled { to, .. } => Some(*to),
             Event::TimedOut { .. } | Event::Pump => None,
         };
@@ -509,11 +511,11 @@ impl World {
                     self.connections.remove(&connection);
                 }
             }
-            Event::UpstreamSays { at, key, life } => {
+            Event::UpstreamResponse { at, key, life } => {
                 if self.nodes[at].lives == life {
                     let version = Some(self.data.version_of(key));
-                    let ago = Duration::from_micros(self.laws.upstream_latency);
-                    self.feed(at, Input::Confirmed { key, version, ago });
+                    let ago = Duration::from_micros(self.network.upstream_latency);
+                    self.feed(at, Input::Revalidated { key, version, ago });
                 }
             }
             Event::Pump => {
@@ -576,7 +578,7 @@ impl World {
     }
 
     /// Schedules a step of the data plane, unless one is already scheduled.
-    pub(crate) fn want_pump(&mut self, after: Micros) {
+    pub(crate) fn schedule_pump(&mut self, after: Micros) {
         if !self.pumping {
             self.pumping = true;
             self.schedule(self.now + after, Event::Pump);
@@ -584,7 +586,7 @@ impl World {
     }
 
     fn latency(&mut self) -> Micros {
-        let (least, most) = self.laws.latency;
+        let (least, most) = self.network.latency;
         least + self.rng.below(most - least + 1)
     }
 

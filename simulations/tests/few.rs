@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use imirror_protocol::{Input, Key, NodeId, REQUEST, Why};
-use imirror_simulations::checks::{holders_known, inventories_agree, members_agree, unsafe_things};
-use imirror_simulations::{Laws, World};
+use imirror_protocol::{Input, Key, NodeId, PeerFault, REQUEST};
+use imirror_simulations::checks::{holders_known, inventories_agree, members_agree, safety_violations};
+use imirror_simulations::{NetworkModel, World};
 
 const KEY: Key = Key([7; 16]);
 const MB: u64 = 1 << 20;
@@ -14,7 +14,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 fn site(count: usize, seed: u64) -> World {
-    let mut world = World::new(Laws::default(), count, seed);
+    let mut world = World::new(NetworkModel::default(), count, seed);
     (0..count).for_each(|node| world.start(node));
     world.announce_all();
     assert!(world.run_until(seconds(5), members_agree).is_some(), "not all are members");
@@ -28,17 +28,17 @@ fn key(number: u64) -> Key {
 /// Returns a key whose coordinator is the node `home`.
 fn key_at_home(world: &World, home: usize) -> Option<Key> {
     let cluster = world.nodes[home].cluster.as_ref()?;
-    (0..1000).map(key).find(|key| cluster.home_of(*key) == cluster.own())
+    (0..1000).map(key).find(|key| cluster.coordinator_for(*key) == cluster.own())
 }
 
 #[track_caller]
 fn assert_safe(world: &World) {
-    assert_eq!(unsafe_things(world), Vec::<String>::new());
+    assert_eq!(safety_violations(world), Vec::<String>::new());
 }
 
 #[test]
 fn joining_nodes_learn_each_others_inventory() {
-    let mut world = World::new(Laws::default(), 2, 1);
+    let mut world = World::new(NetworkModel::default(), 2, 1);
     world.start(0);
     (0..3000u64).for_each(|number| {
         let mut key = [0; 16];
@@ -61,7 +61,7 @@ fn concurrent_requests_cause_one_upstream_download() {
     let mut world = site(3, 2);
     world.publish(KEY, 20 * MB);
     (0..3).for_each(|node| world.request(node, KEY));
-    world.run_until(seconds(30), |world| world.data.is_quiet()).expect("served");
+    world.run_until(seconds(30), |world| world.data.is_idle()).expect("served");
     assert_eq!(world.data.upstream_fetches[&KEY], 1);
     assert_eq!(world.data.upstream_bytes[&KEY], 20 * MB);
     assert_eq!(world.data.alone, 0);
@@ -80,7 +80,7 @@ fn follower_resumes_the_download_when_the_fetcher_crashes() {
         world.request(0, key);
         world.run(seconds(1));
         world.crash(1);
-        world.run_until(seconds(30), |world| world.data.is_quiet()).expect("served");
+        world.run_until(seconds(30), |world| world.data.is_idle()).expect("served");
         assert_eq!(world.data.upstream_fetches[&key], 2, "the home is {home}");
         // The second downloader resumes after the bytes that it received from the first.
         assert!(world.data.upstream_bytes[&key] < 55 * MB, "{} bytes", world.data.upstream_bytes[&key]);
@@ -97,7 +97,7 @@ fn download_proceeds_when_the_coordinator_has_crashed() {
     // Send the requests before any node has detected the crash.
     world.request(1, key);
     world.request(2, key);
-    world.run_until(seconds(5), |world| world.data.is_quiet()).expect("served");
+    world.run_until(seconds(5), |world| world.data.is_idle()).expect("served");
     assert_eq!(world.data.upstream_fetches[&key], 1);
     assert_safe(&world);
 }
@@ -161,7 +161,7 @@ fn a_node_that_drains_hands_over_its_sole_copies() {
     for key in keys {
         world.request(1, key);
     }
-    world.run_until(seconds(10), |world| world.data.is_quiet()).expect("served");
+    world.run_until(seconds(10), |world| world.data.is_idle()).expect("served");
     assert!(world.data.upstream_fetches.is_empty());
     assert_safe(&world);
 }
@@ -170,22 +170,22 @@ fn a_node_that_drains_hands_over_its_sole_copies() {
 fn partitioned_site_keeps_serving_and_merges_again() {
     let mut world = site(3, 8);
     world.publish(KEY, MB);
-    world.set_island(2, 1);
+    world.set_partition(2, 1);
     world.run_until(seconds(10), members_agree).expect("both halves know");
     world.request(2, KEY);
     world.request(0, KEY);
-    world.run_until(seconds(5), |world| world.data.is_quiet()).expect("served");
+    world.run_until(seconds(5), |world| world.data.is_idle()).expect("served");
     assert_eq!(world.data.upstream_fetches[&KEY], 2, "once in each half");
     world.run(seconds(60));
-    world.set_island(2, 0);
+    world.set_partition(2, 0);
     world.run_until(seconds(60), |world| members_agree(world) && holders_known(world, KEY)).expect("one again");
     assert_safe(&world);
 }
 
 #[test]
 fn node_with_incompatible_version_is_refused_until_upgraded() {
-    let mut world = World::new(Laws::default(), 3, 9);
-    world.configure(2, |config| config.speaks = 5..=6);
+    let mut world = World::new(NetworkModel::default(), 3, 9);
+    world.configure(2, |config| config.versions = 5..=6);
     (0..3).for_each(|node| world.start(node));
     world.announce_all();
     world.run(seconds(60));
@@ -195,7 +195,7 @@ fn node_with_incompatible_version_is_refused_until_upgraded() {
     assert_safe(&world);
     // After an upgrade to a compatible version, the node can join.
     world.crash(2);
-    world.configure(2, |config| config.speaks = 1..=6);
+    world.configure(2, |config| config.versions = 1..=6);
     world.start(2);
     world.announce(2);
     world.run_until(seconds(60), members_agree).expect("joined");
@@ -204,18 +204,18 @@ fn node_with_incompatible_version_is_refused_until_upgraded() {
 #[test]
 fn misbehaving_peer_is_banned_without_disrupting_the_site() {
     let mut world = site(3, 10);
-    world.nodes[2].liar = true;
+    world.nodes[2].is_dishonest = true;
     for _ in 0..10 {
         world.inject(2, 0, vec![3, 5, 255, 255, 255, 255, 255]);
         world.run(Duration::from_millis(50));
     }
-    let malformed = world.nodes[0].complaints.iter().filter(|(_, why)| *why == Why::Malformed).count();
+    let malformed = world.nodes[0].reported_faults.iter().filter(|(_, why)| *why == PeerFault::Malformed).count();
     assert_eq!(malformed, 4, "put aside after four");
     assert!(world.nodes[0].cluster.as_ref().unwrap().reachable().eq([world.nodes[1].id]));
     world.publish(KEY, MB);
     world.request(0, KEY);
     world.request(1, KEY);
-    world.run_until(seconds(5), |world| world.data.is_quiet()).expect("served");
+    world.run_until(seconds(5), |world| world.data.is_idle()).expect("served");
     assert_eq!(world.data.upstream_fetches[&KEY], 1);
     world.run_until(seconds(120), members_agree).expect("it gets another chance");
     assert_safe(&world);
@@ -224,21 +224,21 @@ fn misbehaving_peer_is_banned_without_disrupting_the_site() {
 #[test]
 fn request_flood_is_rate_limited() {
     let mut world = site(2, 11);
-    world.nodes[1].liar = true;
+    world.nodes[1].is_dishonest = true;
     // Repeatedly send batches of 50 requests for the whole inventory.
     let ask = [7, 4, 0, 128, 1, 0].repeat(50);
     for _ in 0..2000 {
         world.inject(1, 0, ask.clone());
         world.run(Duration::from_millis(1));
     }
-    assert!(world.nodes[0].complaints.iter().any(|(_, why)| *why == Why::Flood));
+    assert!(world.nodes[0].reported_faults.iter().any(|(_, why)| *why == PeerFault::Flood));
     assert!(world.nodes[0].sent < 1_000_000, "{} bytes", world.nodes[0].sent);
     assert_safe(&world);
 }
 
 #[test]
 fn duplicate_identity_is_detected_through_a_third_node() {
-    let mut world = World::new(Laws::default(), 3, 12);
+    let mut world = World::new(NetworkModel::default(), 3, 12);
     world.clone_identity(1, 2);
     (0..3).for_each(|node| world.start(node));
     world.announce(0);
@@ -250,7 +250,7 @@ fn duplicate_identity_is_detected_through_a_third_node() {
 #[test]
 fn duplicate_identity_is_detected_without_a_third_node() {
     for (seed, by_seed) in [(21, true), (22, false)] {
-        let mut world = World::new(Laws::default(), 2, seed);
+        let mut world = World::new(NetworkModel::default(), 2, seed);
         world.clone_identity(0, 1);
         if by_seed {
             world.configure(1, |config| config.seeds = vec![imirror_simulations::world::address(0)]);
@@ -273,7 +273,7 @@ fn duplicate_identity_is_detected_without_a_third_node() {
 
 #[test]
 fn node_that_dials_itself_reports_no_duplicate() {
-    let mut world = World::new(Laws::default(), 1, 23);
+    let mut world = World::new(NetworkModel::default(), 1, 23);
     let own = imirror_simulations::world::address(0);
     // The node does not know that the seed address is its own.
     world.configure(0, |config| {
@@ -327,7 +327,7 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
     world.run_until(seconds(10), agree).expect("it jumped");
     world.request(0, KEY);
     world.request(2, KEY);
-    world.run_until(seconds(10), |world| world.data.is_quiet()).expect("served");
+    world.run_until(seconds(10), |world| world.data.is_idle()).expect("served");
     assert!(world.data.upstream_fetches.is_empty());
     assert_safe(&world);
 }
@@ -358,7 +358,7 @@ fn resumed_node_catches_up_before_downloading_from_upstream() {
         world.request(1, KEY);
         world.run(Duration::from_millis(900));
         world.request(0, KEY);
-        world.run_until(seconds(2), |world| world.data.is_quiet()).expect("served");
+        world.run_until(seconds(2), |world| world.data.is_idle()).expect("served");
         assert_eq!(world.data.upstream_fetches[&KEY], 1, "seed {seed}");
         assert_safe(&world);
     }
@@ -377,7 +377,7 @@ fn changed_address_reaches_the_other_nodes() {
 
 #[test]
 fn nodes_join_through_a_seed_without_mdns() {
-    let mut world = World::new(Laws::default(), 3, 16);
+    let mut world = World::new(NetworkModel::default(), 3, 16);
     (1..3).for_each(|node| {
         world.configure(node, |config| config.seeds = vec![imirror_simulations::world::address(0)]);
     });
@@ -404,12 +404,12 @@ fn same_seed_reproduces_the_same_run() {
 
 #[test]
 fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
-    let mut world = World::new(Laws::default(), 4, 25);
+    let mut world = World::new(NetworkModel::default(), 4, 25);
     (0..3).for_each(|node| world.start(node));
     world.announce_all();
     world.run_until(seconds(5), members_agree).expect("members");
-    world.feed(0, Input::LeaveAlone { upstream: KEY, time: seconds(60) });
-    let left = |world: &World, node: usize| world.nodes[node].cluster.as_ref().unwrap().left_alone(KEY);
+    world.feed(0, Input::BackOff { upstream: KEY, time: seconds(60) });
+    let left = |world: &World, node: usize| world.nodes[node].cluster.as_ref().unwrap().remaining_backoff(KEY);
     world.run(seconds(1));
     (0..3).for_each(|node| assert!(left(&world, node) > seconds(50), "node {node}"));
     world.run(seconds(10));
@@ -454,8 +454,8 @@ fn purge_reaches_all_nodes_including_those_that_were_down() {
         world.freeze(2, 3_000_000);
         world.purge(0, KEY);
         world.run_until(seconds(10), |world| world.data.holders(KEY) == [3]).expect("forgotten by all that are here");
-        let [(objects, nodes, _)] = world.data.forgotten[..] else { panic!("{:?}", world.data.forgotten) };
-        assert!((1..=2).contains(&objects) && u64::from(nodes) == objects, "seed {seed}: {:?}", world.data.forgotten);
+        let [(objects, nodes, _)] = world.data.purged[..] else { panic!("{:?}", world.data.purged) };
+        assert!((1..=2).contains(&objects) && u64::from(nodes) == objects, "seed {seed}: {:?}", world.data.purged);
         // The node that issued the purge is down by the time the last node returns.
         world.run(seconds(60));
         world.crash(0);
@@ -466,7 +466,7 @@ fn purge_reaches_all_nodes_including_those_that_were_down() {
         // A copy downloaded after the purge must be kept.
         world.run(seconds(5));
         world.request(1, KEY);
-        world.run_until(seconds(30), |world| world.data.is_quiet()).expect("served");
+        world.run_until(seconds(30), |world| world.data.is_idle()).expect("served");
         world.start(0);
         world.announce(0);
         world.run(seconds(20));

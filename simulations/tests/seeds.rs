@@ -2,8 +2,8 @@
 //! Reproduce it with `cargo run -p imirror-simulations -- --scenario NAME --nodes COUNT --seeds FROM..TO`.
 
 use imirror_simulations::scenarios::{
-    Outcome, Scenario, churn, clock_jumps, cold_start, cold_start_by_one_address, drain, lies, loss_and_repair,
-    release, rolling_upgrade, slow_disk, split_and_heal,
+    Outcome, Scenario, churn, clock_jumps, cold_start, cold_start_with_one_seed, dishonest_nodes, drain,
+    loss_and_repair, release, rolling_upgrade, slow_disk, split_and_heal,
 };
 
 /// Runs `scenario` for each seed, with three to eight nodes, and asserts that every run passes.
@@ -20,8 +20,8 @@ fn check(outcomes: &[Outcome]) {
         .iter()
         .filter(|outcome| !outcome.wrongs.is_empty())
         .map(|outcome| {
-            let Outcome { scenario, nodes, seed, wrongs, .. } = outcome;
-            format!("{scenario}, {nodes} nodes, seed {seed}: {}", wrongs.join("; "))
+            let Outcome { scenario, nodes, seed, wrongs: violations, .. } = outcome;
+            format!("{scenario}, {nodes} nodes, seed {seed}: {}", violations.join("; "))
         })
         .collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -62,7 +62,7 @@ fn rolling_upgrade_causes_no_needless_upstream_fetch() {
 
 #[test]
 fn site_tolerates_peers_that_send_wrong_data() {
-    all_well(lies, 0..50);
+    all_well(dishonest_nodes, 0..50);
 }
 
 #[test]
@@ -108,14 +108,14 @@ fn ten_nodes_converge_quickly_with_little_gossip() {
         at_most(&outcome, "stored object known to all s", 2.0);
         at_most(&outcome, "idle gossip B/s/node", 850.0);
     }
-    for outcome in all_well(cold_start_by_one_address, 0..20) {
+    for outcome in all_well(cold_start_with_one_seed, 0..20) {
         at_most(&outcome, "membership s", 5.0);
     }
 }
 
 #[test]
 fn hundred_nodes_converge_quickly() {
-    let outcomes = [cold_start(100, 1), cold_start_by_one_address(100, 2)];
+    let outcomes = [cold_start(100, 1), cold_start_with_one_seed(100, 2)];
     check(&outcomes);
     outcomes.iter().for_each(|outcome| at_most(outcome, "membership s", 15.0));
     at_most(&outcomes[0], "stored object known to all s", 2.0);

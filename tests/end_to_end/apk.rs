@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
@@ -15,7 +15,7 @@ pub(super) const INDEX: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
 
 /// The state of apk's local copy of a file.
 #[derive(Clone, Copy)]
-enum Have<'a> {
+enum CachedCopy<'a> {
     Nothing,
     /// `apk update` requests the current version regardless of its local copy.
     Refresh,
@@ -36,36 +36,36 @@ impl<'a> Apk<'a> {
         Self { node, origin, as_proxy, connection: None }
     }
 
-    fn get(&mut self, path: &str, have: Have<'_>) -> Answer {
+    fn get(&mut self, path: &str, have: CachedCopy<'_>) -> Response {
         let (target, host) = match self.as_proxy {
             true => (self.origin.url(path), self.origin.address().to_owned()),
             false => (format!("/{}{path}", self.origin.address()), self.node.address()),
         };
         let condition = match have {
-            Have::Nothing => String::new(),
-            Have::Refresh => "Cache-Control: no-cache\r\n".into(),
-            Have::Since(date) => format!("If-Modified-Since: {date}\r\n"),
+            CachedCopy::Nothing => String::new(),
+            CachedCopy::Refresh => "Cache-Control: no-cache\r\n".into(),
+            CachedCopy::Since(date) => format!("If-Modified-Since: {date}\r\n"),
         };
         let mut connection = self.connection.take().unwrap_or_else(|| Connection::open(&self.node.address()));
         connection
             .send(&format!("GET {target} HTTP/1.1\r\n{condition}Host: {host}\r\nUser-Agent: libfetch/2.0\r\n\r\n"));
-        let answer = connection.answer(false).expect("an answer");
-        assert!(answer.complete, "{path}");
+        let response = connection.read_response(false).expect("an answer");
+        assert!(response.complete, "{path}");
         // Without a `Content-Length`, apk would accept a truncated body as complete.
-        let length = answer.field("content-length").map(|length| length.parse().unwrap());
-        assert!(answer.status == 304 || length == Some(answer.body.len()), "{:?}", answer.fields);
-        let is_kept = answer.field("connection").is_some_and(|value| value.eq_ignore_ascii_case("keep-alive"));
-        assert!(is_kept, "each file would take a connection of its own: {:?}", answer.fields);
+        let length = response.header("content-length").map(|length| length.parse().unwrap());
+        assert!(response.status == 304 || length == Some(response.body.len()), "{:?}", response.headers);
+        let is_kept = response.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("keep-alive"));
+        assert!(is_kept, "each file would take a connection of its own: {:?}", response.headers);
         self.connection = Some(connection);
-        answer
+        response
     }
 
     /// Emulates `apk update && apk fetch hello`. Returns the version listed in the index and the downloaded package.
     fn update_and_fetch(&mut self) -> (String, Vec<u8>) {
-        let index = self.get(INDEX, Have::Refresh);
+        let index = self.get(INDEX, CachedCopy::Refresh);
         assert_eq!(index.status, 200);
         let (version, size) = read_index(&index.body);
-        let package = self.get(&package_path(&version), Have::Nothing);
+        let package = self.get(&package_path(&version), CachedCopy::Nothing);
         assert_eq!((package.status, package.body.len()), (200, size));
         (version, package.body)
     }
@@ -76,9 +76,8 @@ pub(super) fn package_path(version: &str) -> String {
 }
 
 /// Packs a directory into a `.tar.gz` archive.
-fn archive(folder: &Path) -> Vec<u8> {
-    let output =
-        Command::new("bsdtar").args(["-cz", "--format", "ustar", "-f", "-", "-C"]).arg(folder).arg(".").output();
+fn archive(dir: &Path) -> Vec<u8> {
+    let output = Command::new("bsdtar").args(["-cz", "--format", "ustar", "-f", "-", "-C"]).arg(dir).arg(".").output();
     let output = output.expect("bsdtar is installed");
     assert!(output.status.success());
     output.stdout
@@ -86,15 +85,15 @@ fn archive(folder: &Path) -> Vec<u8> {
 
 /// Publishes an index and one package, which consists of a control segment followed by a data segment.
 pub(super) fn publish(origin: &Origin, version: &str, seed: u64, date: &str) -> Vec<u8> {
-    let folder = |files: &[(&str, Vec<u8>)]| {
-        let folder = tempfile::tempdir().unwrap();
-        files.iter().for_each(|(name, bytes)| std::fs::write(folder.path().join(name), bytes).unwrap());
-        archive(folder.path())
+    let dir = |files: &[(&str, Vec<u8>)]| {
+        let dir = tempfile::tempdir().unwrap();
+        files.iter().for_each(|(name, bytes)| std::fs::write(dir.path().join(name), bytes).unwrap());
+        archive(dir.path())
     };
     let info = format!("pkgname = hello\npkgver = {version}\narch = x86_64\nsize = 1000000\n");
-    let package = [folder(&[(".PKGINFO", info.into())]), folder(&[("data", content(seed, 1_000_000))])].concat();
+    let package = [dir(&[(".PKGINFO", info.into())]), dir(&[("data", content(seed, 1_000_000))])].concat();
     let entry = format!("P:hello\nV:{version}\nA:x86_64\nS:{}\nI:1000000\nT:test\n\n", package.len());
-    let index = folder(&[("DESCRIPTION", b"main\n".to_vec()), ("APKINDEX", entry.into())]);
+    let index = dir(&[("DESCRIPTION", b"main\n".to_vec()), ("APKINDEX", entry.into())]);
     origin.put(&package_path(version), Page::new(package.clone()));
     origin.put(INDEX, Page::new(index).modified(date));
     package
@@ -107,8 +106,8 @@ pub(super) fn read_index(index: &[u8]) -> (String, usize) {
     let mut unpack = unpack.spawn().expect("bsdtar is installed");
     unpack.stdin.take().unwrap().write_all(index).unwrap();
     let text = String::from_utf8(unpack.wait_with_output().unwrap().stdout).unwrap();
-    let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).expect("a field").to_owned();
-    (field("V:"), field("S:").parse().unwrap())
+    let header = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).expect("a field").to_owned();
+    (header("V:"), header("S:").parse().unwrap())
 }
 
 #[test]
@@ -121,7 +120,7 @@ fn four_clients_cause_one_package_download() {
         assert!(version == "1.0-r0" && got == package, "as a proxy: {as_proxy}");
     }
     assert_eq!(origin.sent(".apk"), package.len());
-    let asked = origin.seen(INDEX);
+    let asked = origin.requests(INDEX);
     assert!(asked.len() == 4 && asked[1..].iter().all(|seen| seen.sent == 0), "each update asks, one gets content");
 }
 
@@ -133,14 +132,14 @@ fn update_is_seen_at_once_and_unchanged_index_is_not_downloaded() {
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
-        let index = apk.get(INDEX, Have::Refresh);
-        assert_eq!(index.field("last-modified"), Some(first), "it becomes the date of the file");
-        assert_eq!(apk.get(INDEX, Have::Since(first)).status, 304);
+        let index = apk.get(INDEX, CachedCopy::Refresh);
+        assert_eq!(index.header("last-modified"), Some(first), "it becomes the date of the file");
+        assert_eq!(apk.get(INDEX, CachedCopy::Since(first)).status, 304);
     }
     let newer = publish(&origin, "1.1-r0", 2, second);
     let mut apk = Apk::new(&node, &origin, true);
-    let index = apk.get(INDEX, Have::Since(first));
-    assert_eq!((index.status, index.field("last-modified")), (200, Some(second)));
+    let index = apk.get(INDEX, CachedCopy::Since(first));
+    assert_eq!((index.status, index.header("last-modified")), (200, Some(second)));
     assert_eq!(read_index(&index.body).0, "1.1-r0");
     assert!(apk.update_and_fetch() == ("1.1-r0".into(), newer));
 }
@@ -151,13 +150,13 @@ fn a_client_that_fetched_an_older_index_late_gets_the_newer_one() {
     publish(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
     let mut apk = Apk::new(&node, &origin, true);
-    apk.get(INDEX, Have::Nothing);
+    apk.get(INDEX, CachedCopy::Nothing);
     // Upstream has a newer index but is down. The client gets the older index on Wednesday and records that date.
     publish(&origin, "1.1-r0", 2, "Tue, 03 Jan 2023 03:04:05 GMT");
     origin.set_down(true);
-    assert_eq!(read_index(&apk.get(INDEX, Have::Nothing).body).0, "1.0-r0");
+    assert_eq!(read_index(&apk.get(INDEX, CachedCopy::Nothing).body).0, "1.0-r0");
     origin.set_down(false);
-    let fetched = Have::Since("Wed, 04 Jan 2023 03:04:05 GMT");
+    let fetched = CachedCopy::Since("Wed, 04 Jan 2023 03:04:05 GMT");
     node.wait_for(|| {
         let index = Apk::new(&node, &origin, true).get(INDEX, fetched);
         index.status == 200 && read_index(&index.body).0 == "1.1-r0"
@@ -171,7 +170,7 @@ fn missing_file_gets_a_complete_error_response() {
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
-        assert_eq!(apk.get(&package_path("9.9-r9"), Have::Nothing).status, 404);
+        assert_eq!(apk.get(&package_path("9.9-r9"), CachedCopy::Nothing).status, 404);
         assert_eq!(apk.update_and_fetch().0, "1.0-r0", "and the next request is answered");
     }
 }
@@ -184,11 +183,11 @@ fn apk_falls_back_to_upstream_when_the_node_is_refused() {
     for status in [403, 451, 500] {
         let path = package_path(&format!("{status}-r0"));
         origin.put(&path, Page::new(b"not for you".to_vec()).with_status(status));
-        let answer = Apk::new(&node, &origin, false).get(&path, Have::Nothing);
-        assert_eq!((answer.status, answer.field("location")), (302, Some(&*origin.url(&path))));
-        let why = answer.field("proxy-status").unwrap();
+        let response = Apk::new(&node, &origin, false).get(&path, CachedCopy::Nothing);
+        assert_eq!((response.status, response.header("location")), (302, Some(&*origin.url(&path))));
+        let why = response.header("proxy-status").unwrap();
         assert!(why.starts_with("imirror; details=") && why.contains(&status.to_string()), "{why}");
-        assert_eq!(Apk::new(&node, &origin, true).get(&path, Have::Nothing).status, status, "it would come back");
+        assert_eq!(Apk::new(&node, &origin, true).get(&path, CachedCopy::Nothing).status, status, "it would come back");
         assert_eq!(node.get(&origin.url(&path)).status, status, "others have a next server");
     }
 }

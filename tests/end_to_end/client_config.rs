@@ -47,14 +47,14 @@ impl Client<'_> {
     /// Downloads the package and asserts that the origin sent `packages` more copies of it.
     fn costs(&self, packages: usize, why: &str) {
         let all = self.origin.sent(self.suffix) + packages * self.package.len();
-        let said = self.machine.sh(self.download);
-        assert!(said.contains(&sha256(&self.package)), "{why}: {said}");
+        let output = self.machine.sh(self.download);
+        assert!(output.contains(&sha256(&self.package)), "{why}: {output}");
         // The origin can update its byte count after the client has received the data.
         let deadline = Instant::now() + Duration::from_secs(30);
         while self.origin.sent(self.suffix) < all && Instant::now() < deadline {
             std::thread::yield_now();
         }
-        assert_eq!(self.origin.sent(self.suffix), all, "{why}: {said}");
+        assert_eq!(self.origin.sent(self.suffix), all, "{why}: {output}");
     }
 
     /// Checks downloads while two independent nodes start and stop.
@@ -139,7 +139,7 @@ fn configured_apt_uses_the_node() {
 #[test]
 fn web_ui_shows_the_setup_command() {
     let node = Node::start(&[], "");
-    let page = String::from_utf8(node.ask("GET", "/-/clients", &node.address(), &[]).body).unwrap();
+    let page = String::from_utf8(node.request("GET", "/-/clients", &node.address(), &[]).body).unwrap();
     let line = format!("curl -fsS --connect-timeout 5 http://{}/-/setup | sudo sh", node.address());
     assert!(page.contains(&line), "{page}");
     let machine = Machine::with(&[("/etc/apt/sources.list", "deb http://example.org/debian stable main\n".into())]);
@@ -151,19 +151,19 @@ fn web_ui_shows_the_setup_command() {
 fn without_permission_nothing_changes() {
     let root = TempDir::new().unwrap();
     let local = root.path().join("usr/local");
-    for folder in [&local, &root.path().join("etc/apt/apt.conf.d")] {
-        std::fs::create_dir_all(folder).unwrap();
+    for dir in [&local, &root.path().join("etc/apt/apt.conf.d")] {
+        std::fs::create_dir_all(dir).unwrap();
     }
     let readable = std::os::unix::fs::PermissionsExt::from_mode(0o555);
     std::fs::set_permissions(&local, readable).unwrap();
     // Dropping all capabilities makes root subject to file permissions.
     let mut apply = Command::new("setpriv");
     apply.args(["--bounding-set=-all", "--inh-caps=-all"]).arg(program());
-    let ran =
+    let output =
         apply.args(["client-config", "apt", "--apply", "--node", "lab1", "--root"]).arg(root.path()).output().unwrap();
-    let said = String::from_utf8(ran.stderr).unwrap();
-    assert_eq!(ran.status.code(), Some(1), "{said}");
-    assert!(said.contains("run this as root") && said.contains("Permission denied"), "{said}");
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    assert!(message.contains("run this as root") && message.contains("Permission denied"), "{message}");
     let written =
         std::fs::read_dir(root.path().join("etc/apt/apt.conf.d")).unwrap().chain(std::fs::read_dir(local).unwrap());
     assert_eq!(written.count(), 0);

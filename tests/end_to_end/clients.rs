@@ -17,14 +17,14 @@ pub(super) fn run(command: &mut Command) -> String {
     text
 }
 
-pub(super) fn find(folder: &Path, suffix: &str) -> Vec<PathBuf> {
+pub(super) fn find(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for file in std::fs::read_dir(folder).unwrap().flatten() {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for file in std::fs::read_dir(dir).unwrap().flatten() {
             let path = file.path();
             if path.is_dir() && !path.is_symlink() {
-                folders.push(path);
+                dirs.push(path);
             } else if path.to_string_lossy().ends_with(suffix) {
                 found.push(path);
             }
@@ -49,8 +49,8 @@ fn two_by_two_of(
     let wanted = std::fs::read(package).unwrap();
     for as_proxy in [true, false] {
         for _ in 0..2 {
-            let folder = tempfile::tempdir().unwrap();
-            let got = client(node, as_proxy, folder.path());
+            let dir = tempfile::tempdir().unwrap();
+            let got = client(node, as_proxy, dir.path());
             assert_eq!(sha256(&got), sha256(&wanted), "as a proxy: {as_proxy}");
         }
     }
@@ -79,42 +79,42 @@ pub(super) fn deb_repository(root: &Path) -> PathBuf {
     package
 }
 
-/// Runs `apt-get update` and `apt-get download` with all state in `folder`.
-pub(super) fn apt_get(base: &str, proxy: &str, folder: &Path) -> Vec<u8> {
-    apt_update(base, proxy, folder);
-    apt_download(proxy, folder)
+/// Runs `apt-get update` and `apt-get download` with all state in `dir`.
+pub(super) fn apt_get(base: &str, proxy: &str, dir: &Path) -> Vec<u8> {
+    apt_update(base, proxy, dir);
+    apt_download(proxy, dir)
 }
 
-pub(super) fn apt_update(base: &str, proxy: &str, folder: &Path) {
-    run(apt_command(&format!("deb [trusted=yes arch=amd64] {base} stable main\n"), proxy, folder).arg("update"));
+pub(super) fn apt_update(base: &str, proxy: &str, dir: &Path) {
+    run(apt_command(&format!("deb [trusted=yes arch=amd64] {base} stable main\n"), proxy, dir).arg("update"));
 }
 
 /// Downloads the test package. The package index must have been updated first.
-pub(super) fn apt_download(proxy: &str, folder: &Path) -> Vec<u8> {
-    run(apt(proxy, folder).args(["download", "imirror-hello"]));
-    std::fs::read(find(folder, "imirror-hello_1.0_all.deb").pop().expect("a package")).unwrap()
+pub(super) fn apt_download(proxy: &str, dir: &Path) -> Vec<u8> {
+    run(apt(proxy, dir).args(["download", "imirror-hello"]));
+    std::fs::read(find(dir, "imirror-hello_1.0_all.deb").pop().expect("a package")).unwrap()
 }
 
 /// Downloads `package` and its dependencies and returns the file names. The package index must have been updated first.
-pub(super) fn apt_install(proxy: &str, folder: &Path, package: &str) -> Vec<String> {
-    run(apt(proxy, folder).args(["--yes", "--allow-unauthenticated", "--download-only", "install", package]));
-    let files = find(&folder.join("cache/archives"), ".deb").into_iter();
+pub(super) fn apt_install(proxy: &str, dir: &Path, package: &str) -> Vec<String> {
+    run(apt(proxy, dir).args(["--yes", "--allow-unauthenticated", "--download-only", "install", package]));
+    let files = find(&dir.join("cache/archives"), ".deb").into_iter();
     files.map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect()
 }
 
-/// Builds an `apt-get` command that uses `sources` and keeps all state in `folder`.
-pub(super) fn apt_command(sources: &str, proxy: &str, folder: &Path) -> Command {
+/// Builds an `apt-get` command that uses `sources` and keeps all state in `dir`.
+pub(super) fn apt_command(sources: &str, proxy: &str, dir: &Path) -> Command {
     for part in ["state/lists/partial", "cache/archives/partial", "etc/apt.conf.d", "etc/preferences.d"] {
-        std::fs::create_dir_all(folder.join(part)).unwrap();
+        std::fs::create_dir_all(dir.join(part)).unwrap();
     }
-    std::fs::write(folder.join("status"), "").unwrap();
-    std::fs::write(folder.join("sources.list"), sources).unwrap();
-    apt(proxy, folder)
+    std::fs::write(dir.join("status"), "").unwrap();
+    std::fs::write(dir.join("sources.list"), sources).unwrap();
+    apt(proxy, dir)
 }
 
-fn apt(proxy: &str, folder: &Path) -> Command {
+fn apt(proxy: &str, dir: &Path) -> Command {
     let set = |key: &str, value: &str| ["-o".to_owned(), format!("{key}={value}")];
-    let path = |part: &str| folder.join(part).display().to_string();
+    let path = |part: &str| dir.join(part).display().to_string();
     let options = [
         set("Dir::State", &path("state")),
         set("Dir::Cache", &path("cache")),
@@ -127,7 +127,7 @@ fn apt(proxy: &str, folder: &Path) -> Command {
         set("Acquire::Languages", "none"),
     ];
     let mut command = Command::new("apt-get");
-    command.current_dir(folder).args(options.concat());
+    command.current_dir(dir).args(options.concat());
     command
 }
 
@@ -137,9 +137,9 @@ fn apt_downloads_through_proxy_and_mirror_urls() {
     let package = deb_repository(tree.path());
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    two_by_two(&origin, &package, ".deb", |node, as_proxy, folder| match as_proxy {
-        true => apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), folder),
-        false => apt_get(&format!("http://{}/{}", node.address(), origin.address()), "DIRECT", folder),
+    two_by_two(&origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
+        true => apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), dir),
+        false => apt_get(&format!("http://{}/{}", node.address(), origin.address()), "DIRECT", dir),
     });
 }
 
@@ -155,9 +155,9 @@ fn apt_downloads_from_an_https_upstream() {
     let node = Node::new(free_port(), &[origin.address()], "");
     let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
-    two_by_two_of(&node, &origin, &package, ".deb", |node, as_proxy, folder| match as_proxy {
-        true => apt_get(&format!("http://HTTPS///{}", origin.address()), &format!("http://{}", node.address()), folder),
-        false => apt_get(&format!("http://{}/HTTPS///{}", node.address(), origin.address()), "DIRECT", folder),
+    two_by_two_of(&node, &origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
+        true => apt_get(&format!("http://HTTPS///{}", origin.address()), &format!("http://{}", node.address()), dir),
+        false => apt_get(&format!("http://{}/HTTPS///{}", node.address(), origin.address()), "DIRECT", dir),
     });
 }
 
@@ -181,33 +181,33 @@ pub(super) fn rpm_repository(root: &Path) -> PathBuf {
 }
 
 /// Builds a dnf command that downloads the test package from the repository configured by `lines`.
-pub(super) fn dnf_install(lines: &str, folder: &Path) -> Command {
-    let mut command = dnf_command(lines, folder);
+pub(super) fn dnf_install(lines: &str, dir: &Path) -> Command {
+    let mut command = dnf_command(lines, dir);
     command.args(["install", "--downloadonly", "imirror-hello"]);
     command
 }
 
-/// Builds a dnf command that keeps all state in `folder` and uses `lines` as its repository configuration.
-pub(super) fn dnf_command(lines: &str, folder: &Path) -> Command {
-    std::fs::create_dir_all(folder.join("repos")).unwrap();
-    std::fs::write(folder.join("repos/a.repo"), format!("[a]\nname=a\ngpgcheck=0\n{lines}")).unwrap();
-    std::fs::write(folder.join("dnf.conf"), "[main]\n").unwrap();
+/// Builds a dnf command that keeps all state in `dir` and uses `lines` as its repository configuration.
+pub(super) fn dnf_command(lines: &str, dir: &Path) -> Command {
+    std::fs::create_dir_all(dir.join("repos")).unwrap();
+    std::fs::write(dir.join("repos/a.repo"), format!("[a]\nname=a\ngpgcheck=0\n{lines}")).unwrap();
+    std::fs::write(dir.join("dnf.conf"), "[main]\n").unwrap();
     let mut command = Command::new("dnf");
     command
         .arg("-y")
         .arg("--config")
-        .arg(folder.join("dnf.conf"))
+        .arg(dir.join("dnf.conf"))
         .arg("--installroot")
-        .arg(folder.join("root"))
-        .arg(format!("--setopt=reposdir={}", folder.join("repos").display()))
-        .arg(format!("--setopt=cachedir={}", folder.join("cache").display()))
+        .arg(dir.join("root"))
+        .arg(format!("--setopt=reposdir={}", dir.join("repos").display()))
+        .arg(format!("--setopt=cachedir={}", dir.join("cache").display()))
         .args(["--setopt=keepcache=1", "--setopt=fastestmirror=0", "--releasever=1", "--disableplugin=*"]);
     command
 }
 
-/// Returns the package that dnf has downloaded into `folder`.
-pub(super) fn dnf_has(folder: &Path) -> Vec<u8> {
-    std::fs::read(find(folder, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
+/// Returns the package that dnf has downloaded into `dir`.
+pub(super) fn dnf_has(dir: &Path) -> Vec<u8> {
+    std::fs::read(find(dir, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
 }
 
 #[test]
@@ -216,14 +216,14 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
     let package = rpm_repository(tree.path());
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    two_by_two(&origin, &package, ".rpm", |node, as_proxy, folder| {
+    two_by_two(&origin, &package, ".rpm", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),
             false => format!("http://{}/{}", node.address(), origin.address()),
         };
         let proxy = if as_proxy { format!("proxy=http://{}\n", node.address()) } else { String::new() };
-        run(&mut dnf_install(&format!("baseurl={base}\n{proxy}"), folder));
-        dnf_has(folder)
+        run(&mut dnf_install(&format!("baseurl={base}\n{proxy}"), dir));
+        dnf_has(dir)
     });
 }
 
@@ -233,14 +233,14 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
     let package = rpm_repository(tree.path());
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    two_by_two(&origin, &package, ".rpm", |node, as_proxy, folder| {
+    two_by_two(&origin, &package, ".rpm", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),
             false => format!("http://{}/{}", node.address(), origin.address()),
         };
         let zypper = |words: &[&str]| {
             let mut command = Command::new("zypper");
-            command.arg("--root").arg(folder).args(["--non-interactive", "--no-gpg-checks"]).args(words);
+            command.arg("--root").arg(dir).args(["--non-interactive", "--no-gpg-checks"]).args(words);
             command.env("ZYPP_SINGLE_RPMTRANS", "1");
             let output = {
                 if as_proxy {
@@ -257,7 +257,7 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
         zypper(&["addrepo", "--no-gpgcheck", &base, "a"]);
         zypper(&["refresh"]);
         zypper(&["install", "--download-only", "imirror-hello"]);
-        std::fs::read(find(folder, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
+        std::fs::read(find(dir, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
     });
 }
 
@@ -296,20 +296,20 @@ fn pacman_downloads_through_proxy_and_mirror_urls() {
     let package = pacman_repository(tree.path());
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    two_by_two(&origin, &package, ".pkg.tar.gz", |node, as_proxy, folder| {
+    two_by_two(&origin, &package, ".pkg.tar.gz", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),
             false => format!("http://{}/{}", node.address(), origin.address()),
         };
         for part in ["db", "cache", "root"] {
-            std::fs::create_dir_all(folder.join(part)).unwrap();
+            std::fs::create_dir_all(dir.join(part)).unwrap();
         }
         let config = format!("[options]\nArchitecture = auto\nSigLevel = Never\n[lab]\nServer = {base}\n");
-        std::fs::write(folder.join("pacman.conf"), config).unwrap();
+        std::fs::write(dir.join("pacman.conf"), config).unwrap();
         let mut command = Command::new("pacman");
-        command.args(["-Syw", "--noconfirm", "--config"]).arg(folder.join("pacman.conf"));
-        command.arg("--root").arg(folder.join("root")).arg("--dbpath").arg(folder.join("db"));
-        command.arg("--cachedir").arg(folder.join("cache")).arg("imirror-hello");
+        command.args(["-Syw", "--noconfirm", "--config"]).arg(dir.join("pacman.conf"));
+        command.arg("--root").arg(dir.join("root")).arg("--dbpath").arg(dir.join("db"));
+        command.arg("--cachedir").arg(dir.join("cache")).arg("imirror-hello");
         let output = {
             if as_proxy {
                 command.env("http_proxy", format!("http://{}", node.address()));
@@ -320,6 +320,6 @@ fn pacman_downloads_through_proxy_and_mirror_urls() {
         };
         let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "{text}");
-        std::fs::read(find(&folder.join("cache"), PACMAN_PACKAGE).pop().expect("a package")).unwrap()
+        std::fs::read(find(&dir.join("cache"), PACMAN_PACKAGE).pop().expect("a package")).unwrap()
     });
 }

@@ -3,7 +3,7 @@
 use imirror_tests::content;
 use imirror_tests::http::request;
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 const DEB: &str = "/pool/main/a/a_1.0_amd64.deb";
 const RELEASE: &str = "/dists/stable/InRelease";
@@ -19,26 +19,26 @@ fn other_content_passes_through_unchanged_and_uncached() {
     let (origin, node) = pair();
     origin.put("/form", Page::new(b"x".to_vec()));
     let mut page = Page::new(b"page".to_vec());
-    page.fields = vec!["X-Anything: 1".into(), "Set-Cookie: a=b".into()];
+    page.headers = vec!["X-Anything: 1".into(), "Set-Cookie: a=b".into()];
     origin.put("/page.html", page);
     let url = origin.url("/form");
-    let fields = ["Content-Length: 3\r\nX-Mine: yes\r\nAuthorization: Basic eDp5\r\nCookie: c=d\r\n\r\nabc"];
-    let posted = request(&node.address(), "POST", &url, origin.address(), &fields);
+    let headers = ["Content-Length: 3\r\nX-Mine: yes\r\nAuthorization: Basic eDp5\r\nCookie: c=d\r\n\r\nabc"];
+    let posted = request(&node.address(), "POST", &url, origin.address(), &headers);
     assert_eq!((posted.status, posted.complete), (201, true));
     assert!(String::from_utf8(posted.body).unwrap().starts_with("POST ba7816bf"));
-    let seen = &origin.seen("/form")[0];
+    let seen = &origin.requests("/form")[0];
     for (name, value) in [("x-mine", "yes"), ("authorization", "Basic eDp5"), ("cookie", "c=d")] {
-        assert_eq!(seen.fields.get(name).map(String::as_str), Some(value));
+        assert_eq!(seen.headers.get(name).map(String::as_str), Some(value));
     }
     request(&node.address(), "OPTIONS", &url, origin.address(), &["Max-Forwards: 5"]);
-    assert_eq!(origin.seen("/form")[1].fields.get("max-forwards").map(String::as_str), Some("4"));
+    assert_eq!(origin.requests("/form")[1].headers.get("max-forwards").map(String::as_str), Some("4"));
     let ends_here = request(&node.address(), "OPTIONS", &url, origin.address(), &["Max-Forwards: 0"]);
-    assert_eq!((ends_here.status, origin.seen("/form").len()), (200, 2));
+    assert_eq!((ends_here.status, origin.requests("/form").len()), (200, 2));
     for _ in 0..2 {
         let page = node.get(&origin.url("/page.html"));
-        assert_eq!((page.status, page.body.as_slice(), page.field("set-cookie")), (200, &b"page"[..], Some("a=b")));
+        assert_eq!((page.status, page.body.as_slice(), page.header("set-cookie")), (200, &b"page"[..], Some("a=b")));
     }
-    assert_eq!(origin.seen("/page.html").len(), 2);
+    assert_eq!(origin.requests("/page.html").len(), 2);
     assert!(node.objects().is_empty());
 }
 
@@ -50,13 +50,13 @@ fn unreachable_upstream_serves_the_cached_copy_with_its_age() {
     assert_eq!(node.get(&origin.url(DEB)).body, body);
     origin.set_down(true);
     for _ in 0..3 {
-        let answer = node.get(&origin.url(DEB));
-        assert_eq!((answer.status, &answer.body), (200, &body));
-        assert!(answer.field("age").is_some());
-        assert!(answer.field("cache-status").unwrap().starts_with("lab1; hit"), "{answer:?}");
+        let response = node.get(&origin.url(DEB));
+        assert_eq!((response.status, &response.body), (200, &body));
+        assert!(response.header("age").is_some());
+        assert!(response.header("cache-status").unwrap().starts_with("lab1; hit"), "{response:?}");
     }
     origin.set_down(false);
-    origin.put(DEB, Page::new(body.clone()).with(Trouble::Status(503)));
+    origin.put(DEB, Page::new(body.clone()).with_misbehaviour(Misbehaviour::Status(503)));
     assert_eq!(node.get(&origin.url(DEB)).status, 200);
 }
 
@@ -69,16 +69,16 @@ fn slow_upstream_serves_the_older_cached_copy() {
         origin.put(path, Page::new(old.clone()));
         assert_eq!(node.get(&url).body, old);
         let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
-        origin.put(path, newer.clone().with(Trouble::Mute));
+        origin.put(path, newer.clone().with_misbehaviour(Misbehaviour::NoResponse));
         assert_eq!(node.get(&url).body, old, "{path}");
         // One slow response must not affect other files on the same host.
         origin.put(DEB, Page::new(new.clone()));
         assert_eq!(node.get(&origin.url(DEB)).body, new);
-        let asked = origin.seen(path).len();
+        let asked = origin.requests(path).len();
         origin.release();
         // The next client gets the result of the upstream request that was already in progress.
         node.wait_for(|| node.get(&url).body == new);
-        assert!(origin.seen(path)[..asked].iter().any(|seen| seen.sent == new.len()), "{path}");
+        assert!(origin.requests(path)[..asked].iter().any(|seen| seen.sent == new.len()), "{path}");
         origin.hold();
     }
 }
@@ -87,9 +87,9 @@ fn slow_upstream_serves_the_older_cached_copy() {
 fn miss_with_unreachable_upstream_gets_a_clear_error() {
     let nobody = free_port().to_string();
     let node = Node::start(&[&nobody], "");
-    let answer = node.get(&format!("http://{nobody}{DEB}"));
-    let text = String::from_utf8(answer.body).unwrap();
-    assert_eq!(answer.status, 502, "{text}");
+    let response = node.get(&format!("http://{nobody}{DEB}"));
+    let text = String::from_utf8(response.body).unwrap();
+    assert_eq!(response.status, 502, "{text}");
     assert!(text.starts_with("Connection refused") && text.contains(&nobody), "{text}");
     let unknown = node.get(&format!("http://nowhere.invalid{DEB}"));
     let text = String::from_utf8(unknown.body).unwrap();
@@ -105,10 +105,10 @@ fn a_newer_version_replaces_the_old_one_only_when_it_is_whole() {
     origin.put(RELEASE, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE)).body, old);
     let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
-    origin.put(RELEASE, newer.clone().with(Trouble::TooShort));
+    origin.put(RELEASE, newer.clone().with_misbehaviour(Misbehaviour::TooShort));
     let broken = node.get(&origin.url(RELEASE));
-    assert!(!broken.complete, "{} of {:?}", broken.body.len(), broken.field("content-length"));
-    origin.put(RELEASE, Page::new(old.clone()).with(Trouble::Status(503)));
+    assert!(!broken.complete, "{} of {:?}", broken.body.len(), broken.header("content-length"));
+    origin.put(RELEASE, Page::new(old.clone()).with_misbehaviour(Misbehaviour::Status(503)));
     let kept = node.get(&origin.url(RELEASE));
     assert_eq!((kept.status, &kept.body), (200, &old));
     origin.put(RELEASE, newer);
@@ -124,7 +124,7 @@ fn same_or_newer_cached_version_is_not_downloaded_again() {
     for _ in 0..3 {
         assert_eq!(node.get(&origin.url(DEB)).body, body);
     }
-    assert_eq!((origin.sent(DEB), origin.seen(DEB).len()), (body.len(), 3));
+    assert_eq!((origin.sent(DEB), origin.requests(DEB).len()), (body.len(), 3));
     // If a lagging mirror has an older version, the node keeps the cached one.
     origin.put(DEB, Page::new(content(2, 200_000)).modified("Sun, 01 Jan 2023 03:04:05 GMT"));
     assert_eq!(node.get(&origin.url(DEB)).body, body);
@@ -135,19 +135,19 @@ fn same_or_newer_cached_version_is_not_downloaded_again() {
     for _ in 0..3 {
         assert_eq!(node.get_with(&origin.url(&path), &["Cache-Control: no-cache"]).body, list);
     }
-    assert_eq!(origin.seen(&path).len(), 1);
+    assert_eq!(origin.requests(&path).len(), 1);
 }
 
 #[test]
 fn upstream_age_header_is_carried_forward() {
     let (origin, node) = pair();
-    origin.put(DEB, Page::new(content(1, 1000)).saying("Age: 500").saying("Cache-Control: max-age=3000"));
+    origin.put(DEB, Page::new(content(1, 1000)).with_header("Age: 500").with_header("Cache-Control: max-age=3000"));
     // The later requests are served by the fast path.
     for _ in 0..4 {
-        let age = node.get(&origin.url(DEB)).field("age").and_then(|age| age.parse::<u64>().ok());
+        let age = node.get(&origin.url(DEB)).header("age").and_then(|age| age.parse::<u64>().ok());
         assert!(age.is_some_and(|age| age >= 500), "{age:?}");
     }
-    assert_eq!(origin.seen(DEB).len(), 1);
+    assert_eq!(origin.requests(DEB).len(), 1);
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn file_removed_upstream_is_removed_from_the_cache() {
 fn concurrent_clients_share_one_upstream_request() {
     let (origin, node) = pair();
     let body = content(1, 3_000_000);
-    origin.put(DEB, Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
+    origin.put(DEB, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let url = origin.url(DEB);
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..32).map(|_| scope.spawn(|| node.get(&url))).collect();
@@ -194,8 +194,8 @@ fn concurrent_clients_share_one_upstream_request() {
         }
         origin.release();
         for client in clients {
-            let answer = client.join().unwrap();
-            assert!(answer.complete && answer.body == body);
+            let response = client.join().unwrap();
+            assert!(response.complete && response.body == body);
         }
     });
     assert_eq!(origin.sent(DEB), body.len());
@@ -208,15 +208,15 @@ fn head_conditional_and_range_requests_follow_the_same_rules() {
     origin.put(DEB, Page::new(body.clone()));
     let url = origin.url(DEB);
     let head = request(&node.address(), "HEAD", &url, origin.address(), &[]);
-    assert_eq!((head.status, head.field("content-length")), (200, Some("500000")));
+    assert_eq!((head.status, head.header("content-length")), (200, Some("500000")));
     assert!(node.objects().is_empty());
     let first = node.get(&url);
-    let tag = first.field("etag").unwrap().to_owned();
+    let tag = first.header("etag").unwrap().to_owned();
     assert_eq!(node.get_with(&url, &[&format!("If-None-Match: {tag}")]).status, 304);
     assert_eq!(node.get_with(&url, &["If-Modified-Since: Mon, 02 Jan 2023 03:04:05 GMT"]).status, 304);
     let part = node.get_with(&url, &["Range: bytes=100-199"]);
     assert_eq!((part.status, &part.body[..]), (206, &body[100..200]));
-    assert_eq!(part.field("content-range"), Some("bytes 100-199/500000"));
+    assert_eq!(part.header("content-range"), Some("bytes 100-199/500000"));
     let rest = node.get_with(&url, &["Range: bytes=499000-", "If-Range: Mon, 02 Jan 2023 03:04:05 GMT"]);
     assert_eq!((rest.status, &rest.body[..]), (206, &body[499_000..]));
     assert_eq!(node.get_with(&url, &["Range: bytes=0-1", "If-Range: \"other\""]).status, 200);
@@ -236,7 +236,7 @@ fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
     origin.put(DEB, Page::new(content(1, 1000)));
     let url = origin.url(DEB);
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 504);
-    assert_eq!(origin.seen(DEB).len(), 0);
+    assert_eq!(origin.requests(DEB).len(), 0);
     assert_eq!(node.get_with(&url, &["Authorization: Basic eDp5"]).status, 200);
     assert!(node.objects().is_empty(), "what carries credentials is not stored");
     assert_eq!(node.get(&url).status, 200);
@@ -253,14 +253,14 @@ fn captive_portal_page_does_not_replace_a_cached_file() {
         origin.put(path, Page::new(body.clone()));
         assert_eq!(node.get(&url).body, body);
         let mut portal = Page::new(b"<html>Log in</html>".to_vec()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
-        portal.fields = vec!["Content-Type: application/xhtml+xml; charset=utf-8".into()];
+        portal.headers = vec!["Content-Type: application/xhtml+xml; charset=utf-8".into()];
         origin.put("/login", portal.clone());
-        let redirect = |to: &str| Page::new(Vec::new()).with(Trouble::MovedTo(to.into()));
-        for trouble in [portal.clone(), redirect(&origin.url("/login")), redirect(&url)] {
-            origin.put(path, trouble);
-            let answer = node.get(&url);
-            assert_eq!((answer.status, &answer.body), (200, &body), "{path}");
-            assert!(answer.field("cache-status").unwrap().starts_with("lab1; hit"), "{answer:?}");
+        let redirect = |to: &str| Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(to.into()));
+        for failure in [portal.clone(), redirect(&origin.url("/login")), redirect(&url)] {
+            origin.put(path, failure);
+            let response = node.get(&url);
+            assert_eq!((response.status, &response.body), (200, &body), "{path}");
+            assert!(response.header("cache-status").unwrap().starts_with("lab1; hit"), "{response:?}");
         }
         // If nothing is cached, the portal page passes through and is not stored.
         let other = path.replace("stable", "testing").replace("a_1.0", "b_1.0");
@@ -268,7 +268,7 @@ fn captive_portal_page_does_not_replace_a_cached_file() {
         for _ in 0..2 {
             assert_eq!(node.get(&origin.url(&other)).body, b"<html>Log in</html>");
         }
-        assert_eq!(origin.seen(&other).len(), 2);
+        assert_eq!(origin.requests(&other).len(), 2);
     }
 }
 
@@ -280,16 +280,16 @@ fn a_304_revalidates_only_the_version_that_it_names() {
     origin.put(RELEASE, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE)).body, old);
     // The 304 names an unknown version, and upstream repeats it even for an unconditional request.
-    origin.put(RELEASE, newer.clone().with(Trouble::AlwaysNotModified));
+    origin.put(RELEASE, newer.clone().with_misbehaviour(Misbehaviour::AlwaysNotModified));
     let stale = node.get(&origin.url(RELEASE));
     assert_eq!((stale.status, &stale.body), (200, &old));
-    assert_eq!(origin.seen(RELEASE).len(), 3);
-    assert!(!origin.seen(RELEASE)[2].fields.contains_key("if-none-match"));
+    assert_eq!(origin.requests(RELEASE).len(), 3);
+    assert!(!origin.requests(RELEASE)[2].headers.contains_key("if-none-match"));
     // This time the unconditional request returns the new version.
-    origin.put(RELEASE, newer.with(Trouble::NotModified));
+    origin.put(RELEASE, newer.with_misbehaviour(Misbehaviour::NotModified));
     assert_eq!(node.get(&origin.url(RELEASE)).body, new);
     // A 304 is not a valid response to an unconditional request.
-    origin.put(DEB, Page::new(old).with(Trouble::AlwaysNotModified));
+    origin.put(DEB, Page::new(old).with_misbehaviour(Misbehaviour::AlwaysNotModified));
     let refused = node.get(&origin.url(DEB));
     assert_eq!(refused.status, 502, "{}", String::from_utf8_lossy(&refused.body));
 }
@@ -299,8 +299,8 @@ fn response_changed_by_an_intermediary_is_passed_through_whole() {
     let (origin, node) = pair();
     let body = content(1, 200_000);
     origin.put(DEB, Page::new(body.clone()).with_status(203));
-    let answer = node.get(&origin.url(DEB));
-    assert_eq!((answer.status, answer.complete, answer.body == body), (203, true, true));
+    let response = node.get(&origin.url(DEB));
+    assert_eq!((response.status, response.complete, response.body == body), (203, true, true));
     assert!(node.objects().is_empty());
 }
 
@@ -323,9 +323,9 @@ fn changed_metadata_with_the_same_date_is_detected() {
 fn busy_upstream_retry_after_reaches_the_client() {
     let (origin, node) = pair();
     for (status, path) in [(429, DEB), (503, RELEASE)] {
-        origin.put(path, Page::new(b"busy".to_vec()).with_status(status).saying("Retry-After: 7"));
-        let answer = node.get(&origin.url(path));
-        assert_eq!((answer.status, answer.field("retry-after")), (status, Some("7")), "{answer:?}");
+        origin.put(path, Page::new(b"busy".to_vec()).with_status(status).with_header("Retry-After: 7"));
+        let response = node.get(&origin.url(path));
+        assert_eq!((response.status, response.header("retry-after")), (status, Some("7")), "{response:?}");
     }
 }
 
@@ -338,8 +338,8 @@ fn servers_with_different_etags_each_send_a_file_once() {
     for path in ["/core/os/x86_64/core.db", RELEASE] {
         for server in ["a", "b", "c"].into_iter().cycle().take(9) {
             put(path, server, Page::new(body.clone()));
-            let answer = node.get(&origin.url(path));
-            assert!(answer.body == body && answer.fields.iter().filter(|(name, _)| name == "etag").count() == 1);
+            let response = node.get(&origin.url(path));
+            assert!(response.body == body && response.headers.iter().filter(|(name, _)| name == "etag").count() == 1);
         }
         assert_eq!(origin.sent(path), 3 * body.len(), "{path}");
         // A new version is detected on any server, even if its date and length are unchanged.

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use imirror::cluster::discovery::{Announcement, Candidate, Discovery, How, Wanted};
+use imirror::cluster::discovery::{Announcement, Candidate, Discovery, DiscoveryMethod, DiscoveryOptions};
 use imirror_protocol::NodeId;
 use imirror_protocol::token::Token;
 use imirror_tests::netns::{Host, Lan};
@@ -15,7 +15,7 @@ use tokio::sync::mpsc::Receiver;
 use crate::lan_site;
 
 /// A discovery instance with its own runtime on one host.
-struct Search {
+struct DiscoveryHarness {
     runtime: Runtime,
     discovery: Option<Discovery>,
     found: Receiver<Candidate>,
@@ -23,7 +23,7 @@ struct Search {
     dir: TempDir,
 }
 
-impl Search {
+impl DiscoveryHarness {
     fn start(host: &Host, node: u8, site: u8) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), host, node, site, true)
     }
@@ -36,7 +36,7 @@ impl Search {
             listen: "[::]:3142".parse().unwrap(),
             client_port: Some(3142),
         };
-        let wanted = Wanted { mdns, seeds: vec![], remembered_file: dir.path().join("peers") };
+        let wanted = DiscoveryOptions { mdns, seeds: vec![], remembered_file: dir.path().join("peers") };
         host.within(|| {
             let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
             let (discovery, found) = runtime.block_on(async { Discovery::start(announcement, wanted) });
@@ -56,7 +56,7 @@ impl Search {
 
     fn hears_of(&mut self, node: u8, address: &str) {
         let address: SocketAddr = address.parse().unwrap();
-        let expected = Candidate { address, peer: Some(id(node)), how: How::Mdns };
+        let expected = Candidate { address, peer: Some(id(node)), method: DiscoveryMethod::Mdns };
         self.hears(&format!("{expected:?}"), |candidate| *candidate == expected);
     }
 
@@ -78,20 +78,20 @@ fn shell(host: &Host, line: &str) {
 #[test]
 fn nodes_discover_their_own_site_only() {
     let lan = Lan::new(4);
-    let mut other = Search::start(lan.host(3), 4, 9);
-    let mut first = Search::start(lan.host(0), 1, 7);
-    let mut second = Search::start(lan.host(1), 2, 7);
+    let mut other = DiscoveryHarness::start(lan.host(3), 4, 9);
+    let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
+    let mut second = DiscoveryHarness::start(lan.host(1), 2, 7);
     for address in ["10.77.0.2:3142", "[fd77::2]:3142", "[fe80::2%2]:3142"] {
         first.hears_of(2, address);
     }
     second.hears_of(1, "10.77.0.1:3142");
     // An instance that starts later discovers the existing ones.
-    let mut third = Search::start(lan.host(2), 3, 7);
+    let mut third = DiscoveryHarness::start(lan.host(2), 3, 7);
     third.hears_of(1, "10.77.0.1:3142");
     third.hears_of(2, "10.77.0.2:3142");
     first.hears_of(3, "10.77.0.3:3142");
     // A new member of the other site discovers that site too.
-    let mut another = Search::start(lan.host(0), 5, 9);
+    let mut another = DiscoveryHarness::start(lan.host(0), 5, 9);
     other.hears_of(5, "10.77.0.1:3142");
     another.hears_of(4, "10.77.0.4:3142");
     for (search, own, site) in
@@ -108,8 +108,8 @@ fn nodes_discover_their_own_site_only() {
 #[test]
 fn new_address_is_discovered() {
     let lan = Lan::new(2);
-    let mut first = Search::start(lan.host(0), 1, 7);
-    let second = Search::start(lan.host(1), 2, 7);
+    let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
+    let second = DiscoveryHarness::start(lan.host(1), 2, 7);
     first.hears_of(2, "10.77.0.2:3142");
     let mut own = second.discovery.as_ref().unwrap().addresses();
     let told = |addresses: &Vec<SocketAddr>| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
@@ -151,14 +151,14 @@ fn announce_half(lan: &Lan) {
         record(&host, 28, &Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0xfe).octets()),
     ]);
     let lost = message(&[record(&host, 1, &[10, 77, 0, 254])]);
-    let question = [&*host, &[0, 1]].concat();
+    let request = [&*host, &[0, 1]].concat();
     std::thread::spawn(move || {
         let mut packet = [0; 9000];
         loop {
             let len = socket.recv(&mut packet).unwrap_or(0);
-            let is_asked = packet[2] & 0x80 == 0 && packet[..len].windows(question.len()).any(|part| part == question);
-            let said = if is_asked { &lost } else { &announced };
-            socket.send_to(said, "224.0.0.251:5353").unwrap();
+            let is_asked = packet[2] & 0x80 == 0 && packet[..len].windows(request.len()).any(|part| part == request);
+            let output = if is_asked { &lost } else { &announced };
+            socket.send_to(output, "224.0.0.251:5353").unwrap();
         }
     });
 }
@@ -167,7 +167,7 @@ fn announce_half(lan: &Lan) {
 fn lost_address_is_queried_again() {
     let lan = Lan::new(1);
     announce_half(&lan);
-    let mut first = Search::start(lan.host(0), 1, 7);
+    let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     first.hears_of(2, "[fd77::fe]:3142");
     first.hears_of(2, "10.77.0.254:3142");
 }
@@ -182,12 +182,12 @@ fn exclusive_use_of_the_mdns_port_is_detected() {
     let holder = lan.host(0).within(|| UdpSocket::bind("0.0.0.0:5353").unwrap());
     let mut node = Node::on(lan.host(0), "lab1", "");
     node.run();
-    node.wait_for_words("UDP port 5353 is in use by another program");
-    let said = examined(&node);
-    assert!(said.contains("warn  multicast       another program has exclusive use of UDP port 5353"), "{said}");
+    node.wait_for_log("UDP port 5353 is in use by another program");
+    let output = examined(&node);
+    assert!(output.contains("warn  multicast       another program has exclusive use of UDP port 5353"), "{output}");
     drop(holder);
-    let said = examined(&node);
-    assert!(said.contains("ok    multicast       works on eth0"), "{said}");
+    let output = examined(&node);
+    assert!(output.contains("ok    multicast       works on eth0"), "{output}");
 }
 
 #[test]
@@ -196,35 +196,35 @@ fn doctor_discovers_a_node_without_being_taken_for_one() {
     let mut node = Node::on(lan.host(0), "lab1", "[site]\nmdns = false\n");
     node.run();
     let other = Node::on(lan.host(1), "lab2", "[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n");
-    let said = examined(&other);
-    assert!(said.contains("UDP to nodes    1 of 1 known addresses respond"), "{said}");
+    let output = examined(&other);
+    assert!(output.contains("UDP to nodes    1 of 1 known addresses respond"), "{output}");
     assert!(!node.log().contains("was rejected because"), "{}", node.log());
 }
 
-fn said(node: &Node, verb: &str) -> String {
-    String::from_utf8(node.command(&[verb]).output().unwrap().stdout).unwrap()
+fn output_of(node: &Node, subcommand: &str) -> String {
+    String::from_utf8(node.command(&[subcommand]).output().unwrap().stdout).unwrap()
 }
 
 #[test]
 fn lone_node_reports_a_neighbouring_site() {
     let lan = Lan::new(3);
     let mut site = lan_site::site(&lan, 2);
-    let mut newcomer = Node::on(lan.host(2), "srv9", "");
-    newcomer.run();
+    let mut connected_peer = Node::on(lan.host(2), "srv9", "");
+    connected_peer.run();
     let neighbours = |node: &Node| node.status()["site"]["neighbours"].as_array().map_or(0, Vec::len);
-    newcomer.wait_for(|| neighbours(&newcomer) == 2);
+    connected_peer.wait_for(|| neighbours(&connected_peer) == 2);
     let found = "another site was found (lab1 and 1 more)";
     let both = format!("{found}. To join it, run `imirror site show` there");
-    assert!(said(&newcomer, "nodes").contains(&both), "{}", said(&newcomer, "nodes"));
-    assert!(said(&newcomer, "status").contains(found), "{}", said(&newcomer, "status"));
-    assert!(examined(&newcomer).contains(&both), "{}", examined(&newcomer));
+    assert!(output_of(&connected_peer, "nodes").contains(&both), "{}", output_of(&connected_peer, "nodes"));
+    assert!(output_of(&connected_peer, "status").contains(found), "{}", output_of(&connected_peer, "status"));
+    assert!(examined(&connected_peer).contains(&both), "{}", examined(&connected_peer));
     // A node that has a peer does not report other sites, and a restarted member is not taken for another site.
     site[0].wait_for(|| neighbours(&site[0]) == 1);
-    assert!(!said(&site[0], "status").contains("another site"));
+    assert!(!output_of(&site[0], "status").contains("another site"));
     site[1].stop();
     site[1].run();
     site[0].wait_for(|| lan_site::alive(&site[0]) == 2);
-    for node in site.iter().chain([&newcomer]) {
+    for node in site.iter().chain([&connected_peer]) {
         assert!(
             !node.log().contains("was rejected because") && !node.log().contains("belongs to another site"),
             "{}",
@@ -240,15 +240,15 @@ fn apt_finds_a_node_that_announces_itself() {
     node.run();
     let laptop = Node::on(lan.host(1), "laptop", "");
     let detected = || {
-        let ran = laptop.command(&["apt-proxy-detect"]).output().unwrap();
-        assert!(ran.status.success(), "{ran:?}");
-        String::from_utf8(ran.stdout).unwrap()
+        let output = laptop.command(&["apt-proxy-detect"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     };
     // The script can print either address, depending on which is discovered first.
     let node_found = || ["http://10.77.0.1:3142/\n", "http://[fd77::1]:3142/\n"].contains(&detected().as_str());
     assert_eq!(detected(), "DIRECT\n");
-    let announced = Search::start(lan.host(0), 1, 7);
-    let mut other = Search::start(lan.host(1), 2, 7);
+    let announced = DiscoveryHarness::start(lan.host(0), 1, 7);
+    let mut other = DiscoveryHarness::start(lan.host(1), 2, 7);
     other.hears_of(1, "10.77.0.1:3142");
     assert!(node_found());
     // An announced node is not used unless it responds.
@@ -271,8 +271,8 @@ fn discovery_works_without_ipv4_or_a_router() {
             "ip -6 route del default; ip addr del fd77::$(($0 + 1))/64 dev eth0".replace("$0", &i.to_string()).as_str(),
         );
     }
-    let mut first = Search::start(lan.host(0), 1, 7);
-    let _second = Search::start(lan.host(1), 2, 7);
+    let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
+    let _second = DiscoveryHarness::start(lan.host(1), 2, 7);
     first.hears_of(2, "[fe80::2%2]:3142");
     assert!(first.discovery.as_ref().unwrap().addresses().borrow().is_empty(), "others have no use for these");
 }
@@ -288,8 +288,8 @@ fn discovery_ignores_container_and_tunnel_interfaces() {
         );
         shell(lan.host(i), &line);
     }
-    let mut first = Search::start(lan.host(0), 1, 7);
-    let second = Search::start(lan.host(1), 2, 7);
+    let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
+    let second = DiscoveryHarness::start(lan.host(1), 2, 7);
     first.hears_of(2, "10.77.0.2:3142");
     let own = second.discovery.as_ref().unwrap().addresses().borrow().clone();
     let own: Vec<String> = own.iter().map(ToString::to_string).collect();
@@ -302,9 +302,9 @@ fn discovery_ignores_container_and_tunnel_interfaces() {
 #[test]
 fn link_that_comes_up_later_is_used() {
     let lan = Lan::new(2);
-    let mut first = Search::start(lan.host(0), 1, 7);
+    let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     shell(lan.host(1), "ip link set eth0 down");
-    let mut second = Search::start(lan.host(1), 2, 7);
+    let mut second = DiscoveryHarness::start(lan.host(1), 2, 7);
     shell(lan.host(1), "ip link set eth0 up");
     // Accept any address, because not all of them survive the link change.
     first.hears("the second", |candidate| candidate.peer == Some(id(2)));
@@ -315,13 +315,14 @@ fn link_that_comes_up_later_is_used() {
 fn working_addresses_are_remembered() {
     let lan = Lan::new(1);
     let good: SocketAddr = "10.77.0.9:3142".parse().unwrap();
-    let first = Search::start_in(tempfile::tempdir().unwrap(), lan.host(0), 1, 7, false);
+    let first = DiscoveryHarness::start_in(tempfile::tempdir().unwrap(), lan.host(0), 1, 7, false);
     first.discovery.as_ref().unwrap().remember(vec![good], vec![]);
     let file = first.dir.path().join("peers");
     while std::fs::read_to_string(&file).unwrap_or_default() != "10.77.0.9:3142\n" {
         std::thread::yield_now();
     }
     let dir = first.leave();
-    let mut again = Search::start_in(dir, lan.host(0), 1, 7, false);
-    again.hears("what was good", |c| *c == Candidate { address: good, peer: None, how: How::Remembered });
+    let mut again = DiscoveryHarness::start_in(dir, lan.host(0), 1, 7, false);
+    again
+        .hears("what was good", |c| *c == Candidate { address: good, peer: None, method: DiscoveryMethod::Remembered });
 }

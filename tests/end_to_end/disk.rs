@@ -7,7 +7,7 @@ use imirror_tests::content;
 use imirror_tests::http::{Connection, request};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use super::site::{alive, member};
 
@@ -24,8 +24,8 @@ fn small_disk(options: &str) -> (Origin, Node) {
 }
 
 fn health(node: &Node) -> (u16, String) {
-    let answer = request(&node.address(), "GET", "/-/health", &node.address(), &[]);
-    (answer.status, String::from_utf8(answer.body).unwrap())
+    let response = request(&node.address(), "GET", "/-/health", &node.address(), &[]);
+    (response.status, String::from_utf8(response.body).unwrap())
 }
 
 /// Publishes a package on the origin and downloads it through the node.
@@ -35,11 +35,11 @@ fn fetch(origin: &Origin, node: &Node, name: &str, body: &[u8]) {
 }
 
 fn get(origin: &Origin, node: &Node, name: &str, body: &[u8]) {
-    let answer = node.get(&origin.url(name));
-    assert!(answer.complete && answer.body == body, "{name}: {} of {} bytes", answer.body.len(), body.len());
+    let response = node.get(&origin.url(name));
+    assert!(response.complete && response.body == body, "{name}: {} of {} bytes", response.body.len(), body.len());
 }
 
-fn said(node: &Node, words: &str) -> usize {
+fn count_in_log(node: &Node, words: &str) -> usize {
     node.log().matches(words).count()
 }
 
@@ -50,7 +50,7 @@ fn file_that_does_not_fit_passes_through_whole() {
     fetch(&origin, &node, "/small_1.deb", &small);
     fetch(&origin, &node, "/big_1.deb", &big);
     // Without a `Content-Length`, the node finds out only during the download that the file does not fit.
-    let long = Page::new(big.clone()).with(Trouble::Chunked);
+    let long = Page::new(big.clone()).with_misbehaviour(Misbehaviour::Chunked);
     origin.put("/long_1.deb", long.clone());
     get(&origin, &node, "/long_1.deb", &big);
     let first = origin.sent("/long_1.deb");
@@ -61,8 +61,8 @@ fn file_that_does_not_fit_passes_through_whole() {
     // Without a validator, the download cannot be resumed safely. The first response is truncated and the next one is
     // complete.
     origin.put("/nameless_1.deb", long.without_validators());
-    let answer = node.get(&origin.url("/nameless_1.deb"));
-    assert!(!answer.complete && big.starts_with(&answer.body), "{}", answer.body.len());
+    let response = node.get(&origin.url("/nameless_1.deb"));
+    assert!(!response.complete && big.starts_with(&response.body), "{}", response.body.len());
     get(&origin, &node, "/nameless_1.deb", &big);
     // The oversized files caused no eviction and were not treated as a disk failure.
     fetch(&origin, &node, "/small_1.deb", &small);
@@ -82,9 +82,9 @@ fn cache_respects_its_size_limit_and_the_reserve() {
         node.run();
         let cache = node.namespace().path(&cache);
         for i in 0..50 {
-            let trouble = if i % 3 == 0 { Trouble::Chunked } else { Trouble::None };
+            let failure = if i % 3 == 0 { Misbehaviour::Chunked } else { Misbehaviour::None };
             let path = format!("/p{i}_1.deb");
-            origin.put(&path, Page::new(content(i, 1_500_000)).with(trouble));
+            origin.put(&path, Page::new(content(i, 1_500_000)).with_misbehaviour(failure));
             get(&origin, &node, &path, &content(i, 1_500_000));
             let space = rustix::fs::statvfs(&cache).unwrap();
             let (total, free) = (space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize);
@@ -120,7 +120,7 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
 
     node.namespace().shell("dd if=/dev/zero bs=1M of=\"$1\"/filler 2>/dev/null || :", &cache);
     (3..6).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
-    assert_eq!(said(&node, "new files are served without being cached"), 1, "{}", node.log());
+    assert_eq!(count_in_log(&node, "new files are served without being cached"), 1, "{}", node.log());
     let (status, reason) = health(&node);
     assert!(status == 503 && reason.contains("not enough disk space in the cache directory"), "{reason}");
     // Cached objects are still served, even after a restart with the disk full.
@@ -135,7 +135,7 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
         assert_eq!(origin.sent("_1.deb"), 6 * 300_000, "killed: {kill}");
     }
     fetch(&origin, &node, &name(3), &bodies[3]);
-    assert_eq!(said(&node, "new files are served without being cached"), 2, "once each run: {}", node.log());
+    assert_eq!(count_in_log(&node, "new files are served without being cached"), 2, "once each run: {}", node.log());
     // Repeat the check after a purge has tried to write to the index.
     let purged = node.command(&["purge", &origin.url(&name(0))]).output().unwrap();
     assert!(purged.status.success(), "{purged:?}");
@@ -147,7 +147,7 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
     (3..6).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     (3..6).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     assert_eq!(origin.sent("_1.deb"), 10 * 300_000, "they have been stored now");
-    assert_eq!((health(&node).0, said(&node, "new files are being cached again")), (200, 1), "{}", node.log());
+    assert_eq!((health(&node).0, count_in_log(&node, "new files are being cached again")), (200, 1), "{}", node.log());
     node.wait_for_objects(5);
 }
 
@@ -155,12 +155,12 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
 fn ranges_in_any_order_are_right_when_the_disk_becomes_full() {
     let (origin, node) = small_disk("size=32m");
     let body = content(1, 20_000_000);
-    origin.put("/a_1.deb", Page::new(body.clone()).with(Trouble::StallAt(1000)));
+    origin.put("/a_1.deb", Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1000)));
     let url = origin.url("/a_1.deb");
     let mut client = Connection::open(&node.address());
     let ranges = "Range: bytes=900000-900099,50000-50099";
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n{ranges}\r\n\r\n", origin.address()));
-    assert_eq!(client.head().unwrap().0, 206);
+    assert_eq!(client.read_head().unwrap().0, 206);
     node.namespace().shell("dd if=/dev/zero bs=1M of=\"$1\"/filler 2>/dev/null || :", &node.dir().join("cache"));
     origin.put("/a_1.deb", Page::new(body.clone()));
     origin.release();
@@ -184,7 +184,12 @@ fn full_disk_makes_the_cache_evict_objects() {
     node.wait_for_objects(12);
     node.namespace().shell("dd if=/dev/zero bs=4k of=\"$1\"/filler 2>/dev/null || :", &cache);
     (12..16).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
-    assert_eq!((health(&node).0, said(&node, "new files are served without being cached")), (200, 0), "{}", node.log());
+    assert_eq!(
+        (health(&node).0, count_in_log(&node, "new files are served without being cached")),
+        (200, 0),
+        "{}",
+        node.log()
+    );
     get(&origin, &node, &name(15), &bodies[15]);
     assert_eq!(origin.sent(&name(15)), 1_000_000, "it has been stored");
     // An evicted object is still a miss after the node has been killed.
@@ -210,7 +215,7 @@ fn read_only_disk_is_bypassed() {
         fetch(&origin, &node, "/b_1.deb", &bodies[1]);
     }
     assert_eq!((origin.sent("/a_1.deb"), origin.sent("/b_1.deb")), (300_000, 600_000), "{}", node.log());
-    assert_eq!(said(&node, "new files are served without being cached"), 1, "{}", node.log());
+    assert_eq!(count_in_log(&node, "new files are served without being cached"), 1, "{}", node.log());
     assert!(health(&node).1.contains("Read-only file system"), "{:?}", health(&node));
     node.namespace().shell("umount -l \"$1\"", &cache);
     for _ in 0..2 {
@@ -224,7 +229,7 @@ fn an_index_that_could_not_be_written_recovers() {
     let origin = Origin::start();
     let node = Node::new(free_port(), &[origin.address()], "").with_variable("IMIRROR_MEMORY_SIZE", "1KiB");
     // Ignoring `SIGXFSZ` makes writes beyond the limit fail instead of killing the process.
-    let mut node = node.under(&["env", "--ignore-signal=XFSZ"]);
+    let mut node = node.wrapped_in(&["env", "--ignore-signal=XFSZ"]);
     node.run();
     let limit = |bytes: &str| {
         let pid = node.pid().to_string();
@@ -238,7 +243,7 @@ fn an_index_that_could_not_be_written_recovers() {
 
     limit("4096");
     assert!(node.command(&["purge", &origin.url(&name(0))]).status().unwrap().success());
-    node.wait_for_words("the index cannot be written");
+    node.wait_for_log("the index cannot be written");
     (0..3).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     (0..3).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     let sent: Vec<usize> = (0..3).map(|i| origin.sent(&name(i)) / 300_000).collect();
@@ -319,7 +324,7 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
     let origin = Origin::start();
     let node = Node::new(free_port(), &[origin.address()], "").with_variable("IMIRROR_MEMORY_SIZE", "1MiB");
     let (disk, cache) = (node.dir().join("disk"), node.dir().join("cache"));
-    [&disk, &cache].into_iter().for_each(|folder| std::fs::create_dir(folder).unwrap());
+    [&disk, &cache].into_iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
     let namespace = Namespace::new();
     // The parent-death signal stops bindfs even if the test is killed.
     let mut fuse = namespace.command("setpriv");
@@ -329,7 +334,7 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
     node.wait_for(|| namespace.path(&cache).join("mounted").exists());
     let mut node = node.inside(namespace);
     node.run();
-    assert_eq!(said(&node, "does not support memory mapping"), 1, "{}", node.log());
+    assert_eq!(count_in_log(&node, "does not support memory mapping"), 1, "{}", node.log());
     let sizes = [3000, 50_000, 100_000, 3_000_000];
     let name = |size: usize| format!("/p{size}_1.deb");
     sizes.iter().for_each(|size| origin.put(&name(*size), Page::new(content(1, *size))));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 const RPM: &str = "/Packages/a-1-1.x86_64.rpm";
 
@@ -15,10 +15,10 @@ fn pair() -> (Origin, Node) {
     (origin, node)
 }
 
-fn open(node: &Node, url: &str, fields: &str) -> Connection {
+fn open(node: &Node, url: &str, headers: &str) -> Connection {
     let mut connection = Connection::open(&node.address());
     let host = url.split('/').nth(2).unwrap();
-    connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n{fields}\r\n"));
+    connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n"));
     connection
 }
 
@@ -30,9 +30,9 @@ fn slow_or_disconnected_client_does_not_affect_others() {
     let url = origin.url(RPM);
     // One client stops reading after the headers, and another disconnects halfway.
     let mut slow = open(&node, &url, "");
-    assert_eq!(slow.head().unwrap().0, 200);
+    assert_eq!(slow.read_head().unwrap().0, 200);
     let mut leaving = open(&node, &url, "");
-    leaving.head().unwrap();
+    leaving.read_head().unwrap();
     leaving.read(1000);
     drop(leaving);
     assert!(node.get(&url).body == body);
@@ -44,14 +44,14 @@ fn slow_or_disconnected_client_does_not_affect_others() {
 fn late_client_gets_the_downloaded_part_at_once() {
     let (origin, node) = pair();
     let body = content(1, 4_000_000);
-    origin.put(RPM, Page::new(body.clone()).with(Trouble::StallAt(2_000_000)));
+    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
     let url = origin.url(RPM);
     let mut first = open(&node, &url, "");
-    first.head().unwrap();
+    first.read_head().unwrap();
     assert_eq!(first.read(2_000_000), body[..2_000_000]);
     // Upstream stalls until the second client has received the bytes downloaded so far.
     let mut second = open(&node, &url, "");
-    second.head().unwrap();
+    second.read_head().unwrap();
     assert_eq!(second.read(2_000_000), body[..2_000_000]);
     origin.release();
     assert!(first.read(2_000_000) == body[2_000_000..] && second.read(2_000_000) == body[2_000_000..]);
@@ -62,11 +62,11 @@ fn late_client_gets_the_downloaded_part_at_once() {
 fn file_purged_during_its_download_is_not_stored() {
     let (origin, node) = pair();
     let body = content(1, 4_000_000);
-    let (url, folder) = (origin.url(RPM), origin.url("/Packages"));
-    for arguments in [&["purge", &url][..], &["purge", "--repo", &folder]] {
-        origin.put(RPM, Page::new(body.clone()).with(Trouble::StallAt(2_000_000)));
+    let (url, dir) = (origin.url(RPM), origin.url("/Packages"));
+    for arguments in [&["purge", &url][..], &["purge", "--repo", &dir]] {
+        origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
         let mut client = open(&node, &url, "");
-        client.head().unwrap();
+        client.read_head().unwrap();
         client.read(2_000_000);
         assert!(node.command(arguments).status().unwrap().success());
         origin.release();
@@ -80,12 +80,12 @@ fn file_purged_during_its_download_is_not_stored() {
 fn interrupted_download_resumes_with_a_range_of_the_same_version() {
     let (origin, node) = pair();
     let body = content(1, 5_000_000);
-    origin.put(RPM, Page::new(body.clone()).with(Trouble::CutAt(3_000_000, 1)));
-    let answer = node.get(&origin.url(RPM));
-    assert!(answer.complete && answer.body == body);
-    let seen = origin.seen(RPM);
+    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(3_000_000, 1)));
+    let response = node.get(&origin.url(RPM));
+    assert!(response.complete && response.body == body);
+    let seen = origin.requests(RPM);
     assert_eq!(seen.len(), 2);
-    assert!(seen[1].fields["range"].starts_with("bytes=") && seen[1].fields.contains_key("if-range"), "{seen:?}");
+    assert!(seen[1].headers["range"].starts_with("bytes=") && seen[1].headers.contains_key("if-range"), "{seen:?}");
     assert_eq!(origin.sent(RPM), body.len());
 }
 
@@ -93,9 +93,9 @@ fn interrupted_download_resumes_with_a_range_of_the_same_version() {
 fn a_source_that_ignores_ranges_is_compared_byte_by_byte() {
     let (origin, node) = pair();
     let body = content(1, 3_000_000);
-    origin.put(RPM, Page::new(body.clone()).without_validators().with(Trouble::CutAt(1_000_000, 1)));
-    let answer = node.get(&origin.url(RPM));
-    assert!(answer.complete && answer.body == body);
+    origin.put(RPM, Page::new(body.clone()).without_validators().with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)));
+    let response = node.get(&origin.url(RPM));
+    assert!(response.complete && response.body == body);
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn closed_connection_is_not_taken_for_the_end_of_the_file() {
     let half = Page { body: Arc::new(whole.body[..200_000].to_vec()), ..whole.clone() };
     for path in [RPM, "/dists/stable/InRelease", "/extra/os/x86_64/extra.db"] {
         let url = origin.url(path);
-        origin.put(path, half.clone().with(Trouble::NoLength));
+        origin.put(path, half.clone().with_misbehaviour(Misbehaviour::NoLength));
         // The truncated response looks complete to the client, as it would without a node.
         assert_eq!(node.get(&url).body.len(), 200_000);
         assert!(node.objects().is_empty(), "{path} may be half of it");
@@ -113,7 +113,7 @@ fn closed_connection_is_not_taken_for_the_end_of_the_file() {
         assert!((0..2).all(|_| node.get(&url).body == *whole.body), "{path}");
         node.command(&["purge", &url]).status().unwrap();
         // A final chunk proves that the body is complete.
-        origin.put(path, whole.clone().with(Trouble::Chunked));
+        origin.put(path, whole.clone().with_misbehaviour(Misbehaviour::Chunked));
         assert!((0..2).all(|_| node.get(&url).body == *whole.body), "{path}");
         assert_eq!(node.objects().len(), 1);
         node.command(&["purge", &url]).status().unwrap();
@@ -121,7 +121,7 @@ fn closed_connection_is_not_taken_for_the_end_of_the_file() {
     // A known digest shows whether the body is complete or truncated.
     let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256(&whole.body));
     for (page, complete, objects) in [(&half, false, 0), (&whole, true, 1)] {
-        origin.put(&path, page.clone().with(Trouble::NoLength));
+        origin.put(&path, page.clone().with_misbehaviour(Misbehaviour::NoLength));
         assert_eq!((node.get(&origin.url(&path)).complete, node.objects().len()), (complete, objects));
     }
 }
@@ -131,37 +131,37 @@ fn client_never_gets_a_range_that_it_did_not_request() {
     // With `other = "rfc9111"`, downloads of other content are resumed too.
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "[freshness]\nother = \"rfc9111\"\n");
-    let long = Page::new(content(1, 3_000_000)).saying("Cache-Control: max-age=600");
+    let long = Page::new(content(1, 3_000_000)).with_header("Cache-Control: max-age=600");
     let short = Page { body: Arc::new(long.body[..1_000_000].to_vec()), ..long.clone() };
-    let odd = |trouble| short.clone().with(trouble);
+    let odd = |failure| short.clone().with_misbehaviour(failure);
     for path in [RPM, "/anything.bin"] {
         let url = origin.url(path);
         // Leave a partial download of a long file, and then replace the file upstream with a shorter one.
-        for page in [short.clone(), odd(Trouble::AlwaysNotModified)] {
-            origin.put(path, long.clone().with(Trouble::StallAt(1_000_000)));
+        for page in [short.clone(), odd(Misbehaviour::AlwaysNotModified)] {
+            origin.put(path, long.clone().with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
             let mut client = open(&node, &url, "");
-            client.head().unwrap();
+            client.read_head().unwrap();
             assert_eq!(client.read(1_000_000), *short.body);
             drop(client);
             node.stop();
             origin.put(path, page.clone());
             node.run();
-            let asked = origin.seen(path).len();
-            let answer = node.get(&url);
-            let seen = &origin.seen(path)[asked..];
-            assert!(seen[0].fields.contains_key("range") && !seen[1].fields.contains_key("range"), "{seen:?}");
-            match page.trouble {
-                Trouble::None => {
-                    assert!(answer.status == 200 && answer.body == *short.body, "{path}: {}", answer.status)
+            let asked = origin.requests(path).len();
+            let response = node.get(&url);
+            let seen = &origin.requests(path)[asked..];
+            assert!(seen[0].headers.contains_key("range") && !seen[1].headers.contains_key("range"), "{seen:?}");
+            match page.misbehaviour {
+                Misbehaviour::None => {
+                    assert!(response.status == 200 && response.body == *short.body, "{path}: {}", response.status)
                 }
-                _ => assert_eq!(answer.status, 502, "a server that says 304 to everything"),
+                _ => assert_eq!(response.status, 502, "a server that says 304 to everything"),
             }
             node.command(&["purge", &url]).status().unwrap();
         }
     }
     // A body shorter than its `Content-Length` fails through the node too, but the failure is not cached.
     let url = origin.url("/promised_1.deb");
-    origin.put("/promised_1.deb", odd(Trouble::TooShort));
+    origin.put("/promised_1.deb", odd(Misbehaviour::TooShort));
     assert!(!node.get(&url).complete);
     origin.put("/promised_1.deb", short.clone());
     assert_eq!(node.get(&url).body, *short.body);
@@ -172,10 +172,10 @@ fn client_never_gets_a_range_that_it_did_not_request() {
 fn two_versions_are_never_spliced() {
     let (origin, node) = pair();
     let (old, new) = (content(1, 3_000_000), content(2, 3_000_000));
-    origin.put(RPM, Page::new(old.clone()).with(Trouble::CutAt(1_000_000, 1)));
+    origin.put(RPM, Page::new(old.clone()).with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)));
     let url = origin.url(RPM);
     let mut client = open(&node, &url, "");
-    client.head().unwrap();
+    client.read_head().unwrap();
     let mut got = client.read(500_000);
     origin.put(RPM, Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     got.extend(client.read(3_000_000));
@@ -192,10 +192,10 @@ fn another_mirror_of_the_repository_takes_over() {
         format!("[repos.lab]\nupstreams = [\"http://{}/one\", \"http://{}/two\"]\n", first.address(), second.address());
     let node = Node::start(&[first.address(), second.address()], &more);
     let body = content(1, 4_000_000);
-    first.put("/one/a.rpm", Page::new(body.clone()).with(Trouble::CutAt(1_500_000, 100)));
+    first.put("/one/a.rpm", Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(1_500_000, 100)));
     second.put("/two/a.rpm", Page::new(body.clone()));
-    let answer = imirror_tests::http::request(&node.address(), "GET", "/lab/a.rpm", &node.address(), &[]);
-    assert!(answer.complete && answer.body == body, "{} bytes", answer.body.len());
+    let response = imirror_tests::http::request(&node.address(), "GET", "/lab/a.rpm", &node.address(), &[]);
+    assert!(response.complete && response.body == body, "{} bytes", response.body.len());
     assert!(second.sent("a.rpm") < 3_000_000);
     // The URL on the other mirror refers to the same cached object.
     assert!(node.get(&second.url("/two/a.rpm")).body == body);
@@ -212,8 +212,8 @@ fn digest_mismatch_never_yields_a_complete_response() {
     let mut wrong = right.clone();
     wrong[150_000] ^= 1;
     origin.put(&path, Page::new(wrong));
-    let answer = node.get(&origin.url(&path));
-    assert!(!answer.complete, "status {}, {} bytes", answer.status, answer.body.len());
+    let response = node.get(&origin.url(&path));
+    assert!(!response.complete, "status {}, {} bytes", response.status, response.body.len());
     assert!(node.objects().is_empty());
     origin.put(&path, Page::new(right.clone()));
     assert!(node.get(&origin.url(&path)).body == right);
@@ -223,11 +223,11 @@ fn digest_mismatch_never_yields_a_complete_response() {
 fn a_range_far_ahead_does_not_wait() {
     let (origin, node) = pair();
     let body = content(1, 8_000_000);
-    let page = Page::new(body.clone()).with(Trouble::StallAt(1_000_000));
+    let page = Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000));
     origin.put(RPM, page.clone());
     let url = origin.url(RPM);
     let mut whole = open(&node, &url, "");
-    whole.head().unwrap();
+    whole.read_head().unwrap();
     assert_eq!(whole.read(1_000_000), body[..1_000_000]);
     // New upstream requests succeed from here on, while the first one remains stalled.
     origin.put(RPM, Page::new(body.clone()));
@@ -244,9 +244,9 @@ fn shutdown_during_downloads_is_clean() {
     let mut clients = Vec::new();
     for i in 0..20 {
         let path = format!("/Packages/p{i}-1-1.x86_64.rpm");
-        origin.put(&path, Page::new(content(i, 2_000_000)).with(Trouble::StallAt(1_000_000)));
+        origin.put(&path, Page::new(content(i, 2_000_000)).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
         let mut client = open(&node, &origin.url(&path), "");
-        client.head().unwrap();
+        client.read_head().unwrap();
         assert_eq!(client.read(1_000_000).len(), 1_000_000);
         clients.push(client);
     }
@@ -260,19 +260,19 @@ fn shutdown_during_downloads_is_clean() {
 fn a_partial_download_survives_a_kill_and_is_resumed() {
     let (origin, mut node) = pair();
     let body = content(1, 40_000_000);
-    origin.put(RPM, Page::new(body.clone()).with(Trouble::StallAt(30_000_000)));
+    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(30_000_000)));
     let url = origin.url(RPM);
     let mut client = open(&node, &url, "");
-    client.head().unwrap();
+    client.read_head().unwrap();
     assert!(client.read(30_000_000) == body[..30_000_000]);
     drop(client);
     node.stop();
     origin.put(RPM, Page::new(body.clone()));
     node.run();
-    let before = origin.seen(RPM).len();
+    let before = origin.requests(RPM).len();
     assert!(node.get(&url).body == body);
-    let resumed = &origin.seen(RPM)[before..];
-    assert!(resumed[0].fields.contains_key("range"), "{resumed:?}");
+    let resumed = &origin.requests(RPM)[before..];
+    assert!(resumed[0].headers.contains_key("range"), "{resumed:?}");
     origin.release();
 }
 
@@ -280,10 +280,10 @@ fn a_partial_download_survives_a_kill_and_is_resumed() {
 fn partial_download_damaged_on_disk_is_never_served() {
     let (origin, mut node) = pair();
     let body = content(1, 3_000_000);
-    origin.put(RPM, Page::new(body.clone()).with(Trouble::StallAt(2_000_000)));
+    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
     let url = origin.url(RPM);
     let mut client = open(&node, &url, "");
-    client.head().unwrap();
+    client.read_head().unwrap();
     assert!(client.read(2_000_000) == body[..2_000_000]);
     drop(client);
     node.stop();

@@ -9,7 +9,7 @@ use imirror_tests::origin::Origin;
 use imirror_tests::squid::Squid;
 
 use crate::site::site_on;
-use crate::squid::{addresses, fetched, package, put, right, snippet};
+use crate::squid::{addresses, assert_body, fetched, package, put, snippet};
 
 /// Returns a UDP port that is free on the given addresses.
 fn icp_port(addresses: &[SocketAddr]) -> u16 {
@@ -27,21 +27,21 @@ fn site_with_icp(count: u8, origin: &Origin) -> (Vec<Node>, Vec<SocketAddr>) {
     (site_on(&addresses, &[origin.address()], more), icp_addresses)
 }
 
-/// Returns the opcode of the ICP response, or `None` if none arrives within `patience`.
-fn icp_answer(icp_address: SocketAddr, datagram: &[u8], patience: Duration) -> Option<u8> {
+/// Returns the opcode of the ICP response, or `None` if none arrives within `timeout`.
+fn icp_response(icp_address: SocketAddr, datagram: &[u8], timeout: Duration) -> Option<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(patience)).unwrap();
+    socket.set_read_timeout(Some(timeout)).unwrap();
     socket.send_to(datagram, icp_address).unwrap();
-    let mut answer = [0; icp::LEN_MAX];
-    let (len, from) = socket.recv_from(&mut answer).ok()?;
-    assert_eq!((from, usize::from(answer[2]) << 8 | usize::from(answer[3])), (icp_address, len));
-    assert_eq!(answer[4..8], datagram[4..8]);
-    Some(answer[0])
+    let mut response = [0; icp::LEN_MAX];
+    let (len, from) = socket.recv_from(&mut response).ok()?;
+    assert_eq!((from, usize::from(response[2]) << 8 | usize::from(response[3])), (icp_address, len));
+    assert_eq!(response[4..8], datagram[4..8]);
+    Some(response[0])
 }
 
-fn icp_says(icp_address: SocketAddr, url: &str) -> u8 {
-    let question = icp::question(&icp::Query { number: 0x1234_5678, url });
-    icp_answer(icp_address, &question, Duration::from_secs(30)).expect("an answer")
+fn icp_opcode(icp_address: SocketAddr, url: &str) -> u8 {
+    let query = icp::encode_query(&icp::Query { number: 0x1234_5678, url });
+    icp_response(icp_address, &query, Duration::from_secs(30)).expect("an answer")
 }
 
 const HIT: u8 = 2;
@@ -56,29 +56,29 @@ fn icp_response_covers_the_whole_site() {
     let (mut site, icp_addresses) = site_with_icp(2, &origin);
     let body = put(&origin, 1);
     let url = origin.url(&package(1));
-    assert_eq!((icp_says(icp_addresses[0], &url), icp_says(icp_addresses[1], &url)), (MISS, MISS));
-    right(&site[0].get(&url), &body);
-    site[0].wait_for(|| icp_says(icp_addresses[0], &url) == HIT);
-    site[1].wait_for(|| icp_says(icp_addresses[1], &url) == HIT);
-    assert_eq!(icp_says(icp_addresses[1], &origin.url("/index.html")), MISS_NOFETCH, "it would only be passed on");
+    assert_eq!((icp_opcode(icp_addresses[0], &url), icp_opcode(icp_addresses[1], &url)), (MISS, MISS));
+    assert_body(&site[0].get(&url), &body);
+    site[0].wait_for(|| icp_opcode(icp_addresses[0], &url) == HIT);
+    site[1].wait_for(|| icp_opcode(icp_addresses[1], &url) == HIT);
+    assert_eq!(icp_opcode(icp_addresses[1], &origin.url("/index.html")), MISS_NOFETCH, "it would only be passed on");
     for no_url in ["", "example.org/a.deb", "ftp://example.org/a.deb", "http://a b/"] {
-        assert_eq!(icp_says(icp_addresses[1], no_url), ERR, "{no_url}");
+        assert_eq!(icp_opcode(icp_addresses[1], no_url), ERR, "{no_url}");
     }
-    assert_eq!(origin.seen(&package(1)).len(), 1, "nobody was asked");
+    assert_eq!(origin.requests(&package(1)).len(), 1, "nobody was asked");
     // As the ICP hit promised, the file comes from the peer without an upstream request.
     let only = ["Cache-Control: only-if-cached"];
-    let answer = site[1].get_with(&url, &only);
-    right(&answer, &body);
-    assert!(answer.field("cache-status").unwrap().starts_with("lab1; hit, lab2; "), "{answer:?}");
+    let response = site[1].get_with(&url, &only);
+    assert_body(&response, &body);
+    assert!(response.header("cache-status").unwrap().starts_with("lab1; hit, lab2; "), "{response:?}");
     put(&origin, 2);
     assert_eq!(site[1].get_with(&origin.url(&package(2)), &only).status, 504);
-    assert!(origin.seen(&package(2)).is_empty() && origin.seen(&package(1)).len() == 1);
+    assert!(origin.requests(&package(2)).is_empty() && origin.requests(&package(1)).len() == 1);
 
     let third = put(&origin, 3);
-    right(&site[0].get(&origin.url(&package(3))), &third);
-    site[1].wait_for(|| icp_says(icp_addresses[1], &origin.url(&package(3))) == HIT);
+    assert_body(&site[0].get(&origin.url(&package(3))), &third);
+    site[1].wait_for(|| icp_opcode(icp_addresses[1], &origin.url(&package(3))) == HIT);
     site[0].kill();
-    site[1].wait_for(|| icp_says(icp_addresses[1], &origin.url(&package(3))) == MISS);
+    site[1].wait_for(|| icp_opcode(icp_addresses[1], &origin.url(&package(3))) == MISS);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn icp_response_is_sent_from_the_queried_address() {
     let port = icp_port(&["127.0.0.1:0".parse().unwrap()]);
     let _node = Node::start(&[origin.address()], &format!("[icp]\nlisten = \"0.0.0.0:{port}\"\n"));
     for address in [[127, 0, 0, 1], [127, 0, 0, 5]] {
-        assert_eq!(icp_says(SocketAddr::from((address, port)), &origin.url(&package(1))), MISS);
+        assert_eq!(icp_opcode(SocketAddr::from((address, port)), &origin.url(&package(1))), MISS);
     }
 }
 
@@ -95,18 +95,18 @@ fn icp_response_is_sent_from_the_queried_address() {
 fn invalid_icp_query_is_counted_and_ignored() {
     let origin = Origin::start();
     let (site, icp_addresses) = site_with_icp(1, &origin);
-    let question = icp::question(&icp::Query { number: 1, url: &origin.url("/a.deb") });
+    let query = icp::encode_query(&icp::Query { number: 1, url: &origin.url("/a.deb") });
     let changed = |at: usize, byte: u8| {
-        let mut bytes = question.clone();
+        let mut bytes = query.clone();
         bytes[at] = byte;
         bytes
     };
-    let wrong = [vec![], question[..10].to_vec(), changed(0, 2), changed(1, 3), changed(3, 0), vec![1; 20_000]];
+    let wrong = [vec![], query[..10].to_vec(), changed(0, 2), changed(1, 3), changed(3, 0), vec![1; 20_000]];
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     wrong.iter().for_each(|datagram| assert_eq!(socket.send_to(datagram, icp_addresses[0]).unwrap(), datagram.len()));
     // The next response belongs to this valid query.
-    assert_eq!(icp_answer(icp_addresses[0], &question, Duration::from_secs(30)), Some(MISS));
-    let metrics = String::from_utf8(site[0].ask("GET", "/-/metrics", &site[0].address(), &[]).body).unwrap();
+    assert_eq!(icp_response(icp_addresses[0], &query, Duration::from_secs(30)), Some(MISS));
+    let metrics = String::from_utf8(site[0].request("GET", "/-/metrics", &site[0].address(), &[]).body).unwrap();
     for (reason, count) in [("malformed", 3), ("opcode", 1), ("version", 1), ("too-long", 1)] {
         let line = format!("imirror_icp_refused_total{{reason=\"{reason}\"}} {count}");
         assert!(metrics.contains(&line), "{line}\n{metrics}");
@@ -122,16 +122,16 @@ fn invalid_icp_query_is_counted_and_ignored() {
         &[],
         &format!("[icp]\nlisten = \"{icp_address}\"\n[clients]\nallow = [\"192.0.2.0/24\"]\n"),
     );
-    assert_eq!(icp_says(icp_address, &origin.url("/a.deb")), DENIED);
+    assert_eq!(icp_opcode(icp_address, &origin.url("/a.deb")), DENIED);
     drop(stranger);
     let taken = Node::new(addresses(1)[0], &[], &format!("[icp]\nlisten = \"{}\"\n", icp_addresses[0]));
     let ended = taken.command(&["run"]).output().unwrap();
-    let said = String::from_utf8_lossy(&ended.stderr);
+    let output = String::from_utf8_lossy(&ended.stderr);
     assert!(
-        !ended.status.success() && said.contains(&format!("cannot listen for ICP on {}", icp_addresses[0])),
-        "{said}"
+        !ended.status.success() && output.contains(&format!("cannot listen for ICP on {}", icp_addresses[0])),
+        "{output}"
     );
-    assert!(said.contains("icp_port") && said.contains("[icp] listen"), "{said}");
+    assert!(output.contains("icp_port") && output.contains("[icp] listen"), "{output}");
 }
 
 #[test]
@@ -140,8 +140,8 @@ fn squid_queries_the_nodes_over_icp() {
     let (mut site, icp_addresses) = site_with_icp(2, &origin);
     let body = put(&origin, 1);
     let url = origin.url(&package(1));
-    right(&site[1].get(&url), &body);
-    icp_addresses.iter().for_each(|icp_address| site[0].wait_for(|| icp_says(*icp_address, &url) == HIT));
+    assert_body(&site[1].get(&url), &body);
+    icp_addresses.iter().for_each(|icp_address| site[0].wait_for(|| icp_opcode(*icp_address, &url) == HIT));
     let ports = [icp_addresses[0].port(), icp_port(&["127.0.0.1:1".parse().unwrap()])].map(|port| port.to_string());
     let ports = ["--icp-port", &ports[0], "--squid-icp-port", &ports[1]];
     // By default, Squid waits only a few milliseconds longer than the usual response time, which is too short on a busy
@@ -150,20 +150,20 @@ fn squid_queries_the_nodes_over_icp() {
     let lines = |kind: &str| snippet(&site[0], &[&["--kind", kind], &ports[..]].concat()) + patient;
 
     let squid = Squid::with(&lines("sibling"));
-    right(&squid.get(&url), &body);
+    assert_body(&squid.get(&url), &body);
     assert!(squid.logged(&url, 1)[8].starts_with("SIBLING_HIT/127.0.0."), "{:?}", squid.logged(&url, 1));
-    assert_eq!(origin.seen(&package(1)).len(), 1, "a sibling fetches nothing");
+    assert_eq!(origin.requests(&package(1)).len(), 1, "a sibling fetches nothing");
     assert_eq!(fetched(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
 
     let parent = Squid::with(&lines("parent"));
-    right(&parent.get(&url), &body);
+    assert_body(&parent.get(&url), &body);
     assert!(parent.logged(&url, 1)[8].starts_with("PARENT_HIT/127.0.0."), "{:?}", parent.logged(&url, 1));
     let asked = fetched(&parent, &origin, 3);
     assert!(asked.contains("PARENT") && asked.contains("/127.0.0."), "{asked}");
 
     site.iter_mut().for_each(Node::kill);
     for (number, squid) in [(4, &squid), (5, &parent)] {
-        right(&squid.get(&url), &body);
+        assert_body(&squid.get(&url), &body);
         assert!(fetched(squid, &origin, number).contains("HIER_DIRECT/127.0.0.1"));
     }
 }

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::http::Answer;
+use imirror_tests::http::Response;
 use imirror_tests::node::{Node, flip_byte, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::tls::Authority;
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
@@ -29,8 +29,8 @@ print(f'{digest[:2]}/{digest[2:4]}/{digest[4:]}', end='')
 
 /// Returns a wheel and its path on the index.
 fn wheel(name: &str) -> (Vec<u8>, String) {
-    let folder = TempDir::new().unwrap();
-    let (data, target) = (folder.path().join("data"), folder.path().join("wheel"));
+    let dir = TempDir::new().unwrap();
+    let (data, target) = (dir.path().join("data"), dir.path().join("wheel"));
     std::fs::write(&data, content(1, 400_000)).unwrap();
     let made = Command::new("python3").args(["-c", WHEEL, name]).args([&data, &target]).output().unwrap();
     assert!(made.status.success(), "{made:?}");
@@ -39,44 +39,44 @@ fn wheel(name: &str) -> (Vec<u8>, String) {
 
 /// Installs the module with pip from an index served by the node. On failure, returns pip's output.
 fn install(node: &Node, index: &str, name: &str) -> Result<(), String> {
-    let folder = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
     let index = format!("http://{}/HTTPS///{index}", node.address());
     let mut pip = Command::new("python3");
     pip.args(["-m", "pip", "install", "--no-cache-dir", "--disable-pip-version-check", "--retries", "0"]);
-    pip.args(["--no-deps", "--index-url", &index, "--target"]).arg(folder.path()).arg(name);
+    pip.args(["--no-deps", "--index-url", &index, "--target"]).arg(dir.path()).arg(name);
     let installed = pip.env("PIP_CONFIG_FILE", "/dev/null").output().expect("python3 is installed");
-    let said = String::from_utf8_lossy(&installed.stderr).into_owned();
-    let data = std::fs::read(folder.path().join(name).join("data")).map_err(|_| said)?;
+    let output = String::from_utf8_lossy(&installed.stderr).into_owned();
+    let data = std::fs::read(dir.path().join(name).join("data")).map_err(|_| output)?;
     assert!(data == content(1, 400_000), "another content");
     Ok(())
 }
 
 fn world() -> (Origin, Node, TempDir) {
-    let (authority, folder) = (Authority::default(), TempDir::new().unwrap());
-    let bundle = folder.path().join("ca.pem");
+    let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
+    let bundle = dir.path().join("ca.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
     let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
     let node = Node::new(free_port(), &[origin.address()], "");
     let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
-    (origin, node, folder)
+    (origin, node, dir)
 }
 
 #[test]
 fn pip_gets_an_index_and_its_files_from_the_node() {
-    let (origin, node, _folder) = world();
+    let (origin, node, _dir) = world();
     let (bytes, place) = wheel("lab");
     let file = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
     origin.put(&file, Page::new(bytes.clone()));
     let link = format!("<a href=\"{}#sha256={}\">lab-1.0-py3-none-any.whl</a>", origin.url(&file), sha256(&bytes));
     let page = Page::new(format!("<!DOCTYPE html><html><body>{link}</body></html>").into());
-    origin.put("/simple/lab/", page.saying("Content-Type: text/html"));
+    origin.put("/simple/lab/", page.with_header("Content-Type: text/html"));
     let index = format!("{}/simple/", origin.address());
     for _ in 0..2 {
         assert_eq!(install(&node, &index, "lab"), Ok(()));
     }
     assert_eq!(origin.sent(&file), bytes.len(), "two clients, one download");
-    assert_eq!(origin.seen("/simple/lab/").len(), 2, "the index is asked each time");
+    assert_eq!(origin.requests("/simple/lab/").len(), 2, "the index is asked each time");
     // While the index is down, both the page and the file come from the cache.
     origin.set_down(true);
     assert_eq!(install(&node, &index, "lab"), Ok(()));
@@ -84,26 +84,26 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
 
     // A browser gets the page unchanged.
     let page = format!("/HTTPS///{index}lab/");
-    let shown = node.ask("GET", &page, &node.address(), &["Accept: text/html,application/xhtml+xml"]);
+    let shown = node.request("GET", &page, &node.address(), &["Accept: text/html,application/xhtml+xml"]);
     assert!(String::from_utf8(shown.body).unwrap().contains(&link));
     // The response to a request with a password is never cached.
-    let seen = origin.seen("/simple/lab/").len();
+    let seen = origin.requests("/simple/lab/").len();
     let accept = "Accept: application/vnd.pypi.simple.v1+json";
-    let fields = [accept, "Authorization: Basic bGFiOng="];
-    let own = node.ask("GET", &page, &node.address(), &fields);
+    let headers = [accept, "Authorization: Basic bGFiOng="];
+    let own = node.request("GET", &page, &node.address(), &headers);
     assert!(String::from_utf8(own.body).unwrap().contains("href=\"/HTTPS///"));
-    assert_eq!(origin.seen("/simple/lab/")[seen].fields["authorization"], "Basic bGFiOng=");
+    assert_eq!(origin.requests("/simple/lab/")[seen].headers["authorization"], "Basic bGFiOng=");
 }
 
 #[test]
 fn other_index_provides_digests_on_its_page() {
-    let (origin, node, _folder) = world();
+    let (origin, node, _dir) = world();
     let (bytes, _) = wheel("lab");
     let name = "lab-1.0-py3-none-any.whl";
     let file = format!("/whl/{name}");
     let with = |fragment: &str| {
         let page = format!("<a href='../{name}{fragment}'>{name}</a>");
-        origin.put("/whl/lab/", Page::new(page.into()).saying("Content-Type: text/html"));
+        origin.put("/whl/lab/", Page::new(page.into()).with_header("Content-Type: text/html"));
     };
     let index = format!("{}/whl/", origin.address());
     let wrong = [&bytes[..bytes.len() - 1], b"x"].concat();
@@ -116,24 +116,28 @@ fn other_index_provides_digests_on_its_page() {
         with(fragment);
         assert_eq!(install(&node, &index, "lab"), Ok(()), "{fragment}");
     }
-    assert_eq!(origin.seen(&file).iter().filter(|seen| seen.sent == bytes.len()).count(), 2, "one wrong, one right");
+    assert_eq!(
+        origin.requests(&file).iter().filter(|seen| seen.sent == bytes.len()).count(),
+        2,
+        "one wrong, one right"
+    );
 }
 
 /// A file that does not match the digest in its path is never stored.
 #[test]
 fn a_damaged_file_of_the_public_index_is_not_kept() {
-    let (origin, node, _folder) = world();
+    let (origin, node, _dir) = world();
     let (bytes, place) = wheel("lab");
     let file = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
     let mut damaged = bytes.clone();
     damaged[1000] ^= 1;
     let target = format!("/HTTPS///{}{file}", origin.address());
     origin.put(&file, Page::new(damaged));
-    let got = node.ask("GET", &target, &node.address(), &[]);
+    let got = node.request("GET", &target, &node.address(), &[]);
     assert!(got.status != 200 || !got.complete);
     assert!(node.objects().is_empty());
-    origin.put(&file, Page::new(bytes.clone()).with(Trouble::CutAt(200_000, 2)));
-    assert_eq!(node.ask("GET", &target, &node.address(), &[]).body, bytes);
+    origin.put(&file, Page::new(bytes.clone()).with_misbehaviour(Misbehaviour::CutAt(200_000, 2)));
+    assert_eq!(node.request("GET", &target, &node.address(), &[]).body, bytes);
     assert!(Path::new(&node.objects()[0]).exists());
 }
 
@@ -141,8 +145,8 @@ const PAGE: &str = "/simple/lab/";
 const ACCEPT_JSON: &str = "Accept: application/vnd.pypi.simple.v1+json";
 
 /// Requests `PAGE` of a plain HTTP index, as an installer does.
-fn get_page(node: &Node, index: &Origin, headers: &[&str]) -> Answer {
-    node.ask("GET", &format!("/{}{PAGE}", index.address()), &node.address(), headers)
+fn get_page(node: &Node, index: &Origin, headers: &[&str]) -> Response {
+    node.request("GET", &format!("/{}{PAGE}", index.address()), &node.address(), headers)
 }
 
 fn index_with(page: Page) -> (Origin, Node) {
@@ -202,7 +206,7 @@ fn purged_page_is_not_served_while_the_index_is_down() {
 fn page_beyond_a_limit_gets_502() {
     // The 65 concatenated gzip members decompress to 65 MiB.
     let member = Command::new("sh").args(["-c", "head -c 1048576 /dev/zero | gzip"]).output().unwrap().stdout;
-    let too_long = Page::new(member.repeat(65)).saying("Content-Encoding: gzip");
+    let too_long = Page::new(member.repeat(65)).with_header("Content-Encoding: gzip");
     let too_deep = Page::new(format!("{{{}", "[".repeat(100)).into());
     for (page, reason) in [(too_long, "after decompression"), (too_deep, "levels of JSON nesting")] {
         let (index, node) = index_with(page);
@@ -222,10 +226,10 @@ fn page_requested_with_a_password_keeps_links_to_other_hosts() {
 
 #[test]
 fn client_that_accepts_only_html_gets_html() {
-    let (index, node) = index_with(Page::new("<html>".into()).saying("Content-Type: text/html"));
+    let (index, node) = index_with(Page::new("<html>".into()).with_header("Content-Type: text/html"));
     let html = "application/vnd.pypi.simple.v1+html";
     for accept in [format!("Accept: {html}"), format!("{ACCEPT_JSON}; q=0, {html}")] {
-        assert_eq!(get_page(&node, &index, &[&accept]).field("content-type"), Some(html), "{accept}");
+        assert_eq!(get_page(&node, &index, &[&accept]).header("content-type"), Some(html), "{accept}");
     }
-    assert!(index.seen(PAGE).iter().all(|seen| seen.fields["accept"] == "text/html"));
+    assert!(index.requests(PAGE).iter().all(|seen| seen.headers["accept"] == "text/html"));
 }

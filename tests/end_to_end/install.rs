@@ -12,10 +12,10 @@ use imirror_tests::sha256;
 use imirror_tests::terminal::Terminal;
 
 use super::clients::run;
-use super::packages::{SYSTEM, Trial, debian, recipe, source};
+use super::packages::{PackageFixture, SYSTEM, debian, recipe, source};
 
 /// Returns the install command that the first node prints.
-fn line(trial: &Trial) -> String {
+fn line(trial: &PackageFixture) -> String {
     trial.site()["install"].as_str().expect("the node runs").to_owned()
 }
 
@@ -38,20 +38,20 @@ fn changed(machine: &Machine, before: &BTreeSet<String>) -> Vec<String> {
 /// Asserts that `line` fails with a message containing `words` and leaves no files behind.
 fn refused(machine: &Machine, line: &str, words: &str) {
     let before = files(machine);
-    let ran = machine.command(line).output().unwrap();
-    let said = String::from_utf8_lossy(&ran.stderr);
-    assert!(!ran.status.success() && said.contains(words), "{line}\n{said}");
-    assert_eq!(changed(machine, &before), [""; 0], "{said}");
+    let output = machine.command(line).output().unwrap();
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && message.contains(words), "{line}\n{message}");
+    assert_eq!(changed(machine, &before), [""; 0], "{message}");
 }
 
 #[test]
 fn one_command_turns_an_empty_machine_into_a_node() {
-    let trial = Trial::new(debian());
+    let trial = PackageFixture::new(debian());
     let (machine, line) = (&trial.machine, line(&trial));
     let before = files(machine);
-    let said = machine.shell(&line);
+    let output = machine.shell(&line);
     let page = format!("http://{}/-/", trial.node_address());
-    assert!(said.contains(trial.site()["id"].as_str().unwrap()) && said.contains(&page), "{said}");
+    assert!(output.contains(trial.site()["id"].as_str().unwrap()) && output.contains(&page), "{output}");
     assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
     trial.is_as_it_should_be();
     trial.is_for_root();
@@ -82,7 +82,7 @@ fn one_command_turns_an_empty_machine_into_a_node() {
 
 #[test]
 fn install_command_reports_an_incompatible_machine() {
-    let trial = Trial::new(debian());
+    let trial = PackageFixture::new(debian());
     let (machine, line) = (&trial.machine, line(&trial));
     std::fs::write(machine.shared().join("line"), &line).unwrap();
     refused(machine, "setarch i686 sh line", "this machine is i686");
@@ -115,7 +115,7 @@ fn install_command_reports_an_incompatible_machine() {
 /// A user who ran the binary manually before installing it keeps the cache and the site.
 #[test]
 fn service_keeps_the_cache_and_site_of_a_trial_run() {
-    let trial = Trial::new(debian());
+    let trial = PackageFixture::new(debian());
     let machine = &trial.machine;
     std::fs::copy(program(), machine.shared().join("imirror")).unwrap();
     trial.origin.put("/a_1.deb", Page::new(vec![1; 100_000]));
@@ -129,8 +129,8 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
             format!("curl -fsSo /dev/null --proxy http://{} {}", trial.node_address(), trial.origin.url("/a_1.deb"));
         machine.shell(&fetch);
         let status = || {
-            let said = machine.shell(&format!("{who} ./imirror status --json"));
-            serde_json::from_str::<serde_json::Value>(&said).unwrap()
+            let output = machine.shell(&format!("{who} ./imirror status --json"));
+            serde_json::from_str::<serde_json::Value>(&output).unwrap()
         };
         machine.wait_for("it is stored", || status()["cache"]["objects"] == 1);
         status()
@@ -152,15 +152,15 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
 
     let tried = tries(as_ann);
     let token = trial.site()["token"].as_str().unwrap().to_owned();
-    for verb in ["status", "site show", &format!("join {token}")] {
-        let ran = machine.command(&format!("SUDO_USER=ann ./imirror {verb}")).output().unwrap();
-        let said = String::from_utf8_lossy(&ran.stderr);
-        assert!(!ran.status.success() && said.contains("running as user ann"), "{verb}: {said}");
+    for subcommand in ["status", "site show", &format!("join {token}")] {
+        let ran = machine.command(&format!("SUDO_USER=ann ./imirror {subcommand}")).output().unwrap();
+        let output = String::from_utf8_lossy(&ran.stderr);
+        assert!(!ran.status.success() && output.contains("running as user ann"), "{subcommand}: {output}");
     }
     // Without a terminal, the installer cannot prompt, so it prints the command to run.
     let ran = machine.command("SUDO_USER=ann setsid --wait ./imirror install").output().unwrap();
-    let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-    assert!(!ran.status.success() && said.trim_end().ends_with("sudo ./imirror install --take-over ann"), "{said}");
+    let output = String::from_utf8_lossy(&ran.stderr).into_owned();
+    assert!(!ran.status.success() && output.trim_end().ends_with("sudo ./imirror install --take-over ann"), "{output}");
     // A failed installation restores the previous state.
     let broken = "/etc/systemd/system/imirror.service.d";
     machine.shell(&format!("mkdir -p {broken}; printf '[Service]\\nExecStartPre=/bin/false\\n' > {broken}/no.conf"));
@@ -171,15 +171,15 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
     let mut terminal = Terminal::start(&machine.command("SUDO_USER=ann ./imirror install"), 120, 40);
     terminal.wait_for("Should the service take over its cache and site? [Y/n]");
     terminal.press("\r");
-    assert_eq!(terminal.ended(), Some(0), "{}", terminal.text());
+    assert_eq!(terminal.wait_for_exit(), Some(0), "{}", terminal.text());
     is_the_same(&tried);
     machine.shell("test ! -e /srv/ann/.cache/imirror -a ! -e /srv/ann/.local/state/imirror");
 }
 
 /// Publishes the output of `deploy/release` on the origin and returns its URL.
-fn publish(trial: &Trial) -> String {
-    let folder = tempfile::tempdir().unwrap();
-    let (stripped, dist, url) = (folder.path().join("program"), folder.path().join("dist"), trial.origin.url("/dist"));
+fn publish(trial: &PackageFixture) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let (stripped, dist, url) = (dir.path().join("program"), dir.path().join("dist"), trial.origin.url("/dist"));
     run(Command::new("strip").arg("-o").arg(&stripped).arg(program()));
     let [release] = recipe::<1>("Publish a release");
     let release = release.replace("https://example.org/imirror", &url);
@@ -190,7 +190,7 @@ fn publish(trial: &Trial) -> String {
         .arg(&dist)
         .current_dir(source("")));
     run(Command::new("sha256sum").args(["--check", "--strict", "SHA256SUMS"]).current_dir(&dist));
-    trial.origin.put_tree(folder.path());
+    trial.origin.put_tree(dir.path());
     url
 }
 
@@ -198,21 +198,21 @@ fn publish(trial: &Trial) -> String {
 /// of others, which need systemd, curl and busybox.
 #[test]
 fn readme_install_command_turns_a_fresh_system_into_a_node() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let make = format!("{SYSTEM}\nsystem fresh apt busybox curl systemd");
-    run(Command::new("sh").args(["-ec", &make]).current_dir(&folder));
+    run(Command::new("sh").args(["-ec", &make]).current_dir(&dir));
     let named = std::env::var_os("SYSTEMS").unwrap_or_default();
     let others = std::env::split_paths(&named).filter(|root| root.is_dir());
     let readme = std::fs::read_to_string(source("README.md")).unwrap();
     let line = readme.lines().find(|line| line.contains("https://HOST/install")).expect("the install command").trim();
-    for root in others.chain([folder.path().join("fresh")]) {
-        let trial = Trial::of_system(&root, debian());
+    for root in others.chain([dir.path().join("fresh")]) {
+        let trial = PackageFixture::of_system(&root, debian());
         let (machine, url) = (&trial.machine, publish(&trial));
         // The machine has no sudo, and the command already runs as root.
         let line = line.replace("https://HOST", &url).replace("sudo ", "");
         let is_node = |line: &str| {
-            let said = machine.shell(line);
-            assert!(said.contains("is installed and running as a service"), "{}: {said}", root.display());
+            let output = machine.shell(line);
+            assert!(output.contains("is installed and running as a service"), "{}: {output}", root.display());
             assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
         };
         is_node(&line);
@@ -228,8 +228,9 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
 /// The second node can run an older distribution than the first node, from which it gets the binary.
 #[test]
 fn binary_runs_with_an_older_c_library() {
-    let said = run(Command::new("readelf").args(["--version-info", "--wide"]).arg(program()));
-    let versions = said.split("Name: GLIBC_2.").skip(1).filter_map(|rest| rest.split([' ', '.']).next()?.parse().ok());
+    let output = run(Command::new("readelf").args(["--version-info", "--wide"]).arg(program()));
+    let versions =
+        output.split("Name: GLIBC_2.").skip(1).filter_map(|rest| rest.split([' ', '.']).next()?.parse().ok());
     let newest: u32 = versions.max().expect("it is linked with the C library");
     assert!(newest <= 34, "2.{newest}: see .cargo/config.toml");
 }

@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
@@ -28,12 +28,12 @@ fn publish(origin: &Origin, seed: u64) {
     origin.put(TREEINFO, Page::new(format!("{list}\n[general]\narch = x86_64\n").into_bytes()));
 }
 
-fn get(node: &Node, origin: &Origin, path: &str) -> Answer {
+fn get(node: &Node, origin: &Origin, path: &str) -> Response {
     node.get(&origin.url(path))
 }
 
-fn is(answer: &Answer, body: &[u8]) -> bool {
-    answer.status == 200 && answer.complete && answer.body == body
+fn is(response: &Response, body: &[u8]) -> bool {
+    response.status == 200 && response.complete && response.body == body
 }
 
 #[test]
@@ -46,9 +46,9 @@ fn thirty_machines_cost_the_uplink_one_download_of_each_file() {
             let (node, origin) = (&site[machine % 2], &origin);
             scope.spawn(move || {
                 for (path, len) in [(KERNEL, 40_000), (RAMDISK, 900_000), (TREEINFO, 0), (IMAGE, 3_000_000)] {
-                    let answer = get(node, origin, path);
-                    assert!(answer.status == 200 && answer.complete, "{path}: {}", answer.status);
-                    assert!(len == 0 || answer.body == content(1, len), "{path}");
+                    let response = get(node, origin, path);
+                    assert!(response.status == 200 && response.complete, "{path}: {}", response.status);
+                    assert!(len == 0 || response.body == content(1, len), "{path}");
                 }
             });
         }
@@ -132,16 +132,20 @@ fn ranges_are_served_before_the_download_completes() {
     publish(&origin, 1);
     let (node, image) = (Node::start(&[origin.address()], ""), content(1, 3_000_000));
     // Firmware requests the length and then the file. A loop device over HTTP requests individual blocks.
-    let head = node.ask("HEAD", &origin.url(IMAGE), origin.address(), &[]);
-    assert_eq!((head.status, head.field("content-length")), (200, Some("3000000")));
+    let head = node.request("HEAD", &origin.url(IMAGE), origin.address(), &[]);
+    assert_eq!((head.status, head.header("content-length")), (200, Some("3000000")));
     for (range, expected) in [
         ("bytes=0-1023", &image[..1024]),
         ("bytes=2000000-2000999", &image[2_000_000..2_001_000]),
         ("bytes=-512", &image[2_999_488..]),
         ("bytes=1000000-", &image[1_000_000..]),
     ] {
-        let answer = node.get_with(&origin.url(IMAGE), &[&format!("Range: {range}")]);
-        assert!(answer.status == 206 && answer.complete && answer.body == expected, "{range}: {}", answer.status);
+        let response = node.get_with(&origin.url(IMAGE), &[&format!("Range: {range}")]);
+        assert!(
+            response.status == 206 && response.complete && response.body == expected,
+            "{range}: {}",
+            response.status
+        );
     }
     assert!(is(&get(&node, &origin, IMAGE), &image));
 }
@@ -159,7 +163,7 @@ fn an_image_that_is_larger_than_the_cache_passes_through() {
     let length = |path: &str| {
         let mut connection = Connection::open(&node.address());
         connection.send(&format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(path)));
-        let (status, _) = connection.head().unwrap();
+        let (status, _) = connection.read_head().unwrap();
         assert_eq!(status, 200);
         let pieces = (0..).take_while(|_| connection.read(1 << 20) == piece).take(if path == small { 6 } else { 40 });
         pieces.count()
@@ -175,10 +179,10 @@ fn non_installer_content_passes_through() {
     for path in ["/photos/x.img", "/images/holiday.img", "/private/backup.iso", "/vm/disk.qcow2"] {
         origin.put(path, Page::new(content(1, 1000)));
         for _ in 0..2 {
-            let answer = node.get_with(&origin.url(path), &["X-Mine: yes"]);
-            assert!(is(&answer, &content(1, 1000)), "{path}");
+            let response = node.get_with(&origin.url(path), &["X-Mine: yes"]);
+            assert!(is(&response, &content(1, 1000)), "{path}");
         }
-        let seen = origin.seen(path);
-        assert!(seen.len() == 2 && seen.iter().all(|seen| seen.fields.contains_key("x-mine")), "{path}");
+        let seen = origin.requests(path);
+        assert!(seen.len() == 2 && seen.iter().all(|seen| seen.headers.contains_key("x-mine")), "{path}");
     }
 }

@@ -54,9 +54,9 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
     stream.read_exact(&mut back).unwrap();
     assert!(&back == b"lost and " && echoes(&mut stream, b"found"), "the connection has outlived it");
 
-    lan.part(&[0], &[1]);
+    lan.partition(&[0], &[1]);
     assert_eq!([1, 2].map(|i| reaches(lan.host(i), server)), [false, true]);
-    lan.unite();
+    lan.remove_partitions();
     assert!(echoes(&mut stream, b"after") && reaches(lan.host(1), server));
 }
 
@@ -129,7 +129,7 @@ fn node_behind_a_vpn_reports_its_lan_address() {
     lan.shell(vpn, &[]);
     let mut node = Node::on(lan.host(0), "lab1", "");
     node.run();
-    node.wait_for_words("curl -fsS --connect-timeout 5 http://10.77.0.1:3142/-/setup");
+    node.wait_for_log("curl -fsS --connect-timeout 5 http://10.77.0.1:3142/-/setup");
     assert_eq!(node.status()["node"]["address"], "10.77.0.1:3142");
 }
 
@@ -143,9 +143,9 @@ fn node_with_privacy_addresses_reports_its_stable_address() {
     lan.shell(privacy, &[]);
     // Restrict `/proc` as the systemd unit does.
     let confined = "mount -t proc -o subset=pid proc /proc; exec \"$@\"";
-    let mut node = Node::on(lan.host(0), "lab1", "").under(&["unshare", "--mount", "sh", "-ec", confined, "sh"]);
+    let mut node = Node::on(lan.host(0), "lab1", "").wrapped_in(&["unshare", "--mount", "sh", "-ec", confined, "sh"]);
     node.run();
-    node.wait_for_words("curl -fsS --connect-timeout 5 http://[fd77::1]:3142/-/setup");
+    node.wait_for_log("curl -fsS --connect-timeout 5 http://[fd77::1]:3142/-/setup");
 }
 
 #[test]
@@ -155,9 +155,9 @@ fn node_started_before_the_network_reports_its_address_later() {
     lan.shell("ip -n h1 addr flush dev eth0; ip -n h1 addr add 10.77.0.1/32 dev lo", &[]);
     let mut node = Node::on(lan.host(0), "lab1", "");
     node.run();
-    node.wait_for_words("This machine has no network yet");
+    node.wait_for_log("This machine has no network yet");
     lan.shell("ip -n h1 addr add 10.77.0.9/24 dev eth0", &[]);
-    node.wait_for_words("curl -fsS --connect-timeout 5 http://10.77.0.9:3142/-/setup");
+    node.wait_for_log("curl -fsS --connect-timeout 5 http://10.77.0.9:3142/-/setup");
     assert!(!node.log().contains("will be refused"), "{}", node.log());
 }
 
@@ -167,6 +167,6 @@ fn node_on_an_isolated_network_reports_its_address() {
     lan.shell("ip -n h1 route del default; ip -n h1 -6 route del default", &[]);
     let mut node = Node::on(lan.host(0), "lab1", "");
     node.run();
-    node.wait_for_words("curl -fsS --connect-timeout 5 http://10.77.0.1:3142/-/setup");
+    node.wait_for_log("curl -fsS --connect-timeout 5 http://10.77.0.1:3142/-/setup");
     assert!(!node.log().contains("will be refused"), "{}", node.log());
 }

@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
-use crate::liar::Liar;
+use crate::corrupt_peer::CorruptPeer;
 
 pub(crate) const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 pub(crate) const RPM: &str = "/Packages/a-1-1.x86_64.rpm";
@@ -55,7 +55,7 @@ fn one_serves_what_another_has(site: &[Node], origin: &Origin) {
         node.wait_for(|| knows(node, NAMES[0], 1));
         assert!(node.get(&url).body == body);
     }
-    assert_eq!((origin.seen(RPM).len(), origin.sent(RPM)), (1, body.len()));
+    assert_eq!((origin.requests(RPM).len(), origin.sent(RPM)), (1, body.len()));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn machine_behind_a_router_joins_with_the_printed_command() {
 #[test]
 fn two_sites_on_one_lan_do_not_mix() {
     let lan = Lan::new(4);
-    let other = imirror_protocol::token::Token::from_entropy([7; 20]).spelled();
+    let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
     let nodes: Vec<Node> = (0..4).map(|place| start(&lan, place, if place < 2 { TOKEN } else { &other }, "")).collect();
     nodes.iter().for_each(|node| node.wait_for(|| alive(node) == 2));
     let id = |node: &Node| node.status()["site"]["id"].as_str().unwrap().to_owned();
@@ -117,7 +117,7 @@ fn two_sites_on_one_lan_do_not_mix() {
 
 /// Returns the value of one of the node's metrics.
 fn counted(node: &Node, name: &str) -> u64 {
-    let metrics = String::from_utf8(node.ask("GET", "/-/metrics", &node.address(), &[]).body).unwrap();
+    let metrics = String::from_utf8(node.request("GET", "/-/metrics", &node.address(), &[]).body).unwrap();
     metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
 }
 
@@ -126,7 +126,7 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let lan = Lan::new(3);
     let origin = origin(&lan);
     let site = site(&lan, 2);
-    let other = imirror_protocol::token::Token::from_entropy([7; 20]).spelled();
+    let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
     // The foreign node ignores announcements of another site, so it needs a seed to attempt a connection.
     let seeds = format!("[site]\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let stranger = start(&lan, 2, &other, &seeds);
@@ -156,13 +156,13 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     let url = origin.url(RPM);
     let seed = format!("{}:3142", lan.host(0).address());
     let listen = (lan.host(2).address(), 3142).into();
-    let _liar = lan.host(2).within(|| Liar::start(TOKEN, listen, &seed, &url, &body, 2_000_000));
+    let _liar = lan.host(2).within(|| CorruptPeer::start(TOKEN, listen, &seed, &url, &body, 2_000_000));
     site.iter().for_each(|node| node.wait_for(|| knows(node, "liar", 1)));
     // The client runs on a different host from the node.
-    let answer = fetch(&lan, (lan.host(0).address(), 3142).into(), &url).unwrap();
-    assert!(answer.complete && answer.body == body);
-    assert_eq!(origin.seen(RPM).len(), 1, "the rest came from upstream, in the same answer");
-    site[0].wait_for_words("a peer violated the protocol: it sent object data that does not match the digest");
+    let response = fetch(&lan, (lan.host(0).address(), 3142).into(), &url).unwrap();
+    assert!(response.complete && response.body == body);
+    assert_eq!(origin.requests(RPM).len(), 1, "the rest came from upstream, in the same answer");
+    site[0].wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
     assert_eq!(counted(&site[0], "imirror_misbehaved_total "), 1);
     assert!(site[1].get(&url).body == body);
     let said = |node: &Node| node.log().matches("a peer violated the protocol").count();
@@ -184,7 +184,7 @@ fn a_source_that_is_cut_off_in_mid_stream_is_replaced_and_comes_back() {
     let mut client = Connection::over(lan.host(1).connect((lan.host(1).address(), 3142).into()).unwrap());
     let host = url.split('/').nth(2).unwrap();
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    assert!(client.head().is_some() && client.read(1_000_000) == body[..1_000_000]);
+    assert!(client.read_head().is_some() && client.read(1_000_000) == body[..1_000_000]);
     lan.cut(0);
     assert!(client.read(29_000_000) == body[1_000_000..]);
     let fetched = origin.sent(RPM);
@@ -210,7 +210,7 @@ fn five_nodes_share_one_fetch_over_a_slow_uplink() {
             scope.spawn(move || assert!(node.get(url).body == *body, "client {client}"));
         }
     });
-    let (requests, sent) = (origin.seen(RPM).len(), origin.sent(RPM));
+    let (requests, sent) = (origin.requests(RPM).len(), origin.sent(RPM));
     assert!(requests == 1 && sent == body.len(), "{requests} requests, {sent} bytes");
 }
 
@@ -244,11 +244,11 @@ fn a_drained_node_leaves_nothing_behind() {
     }
     site[0].wait_for_objects(20);
     let drained = site[0].command(&["drain"]).output().unwrap();
-    let said = String::from_utf8_lossy(&drained.stdout).into_owned();
-    assert!(drained.status.success() && said.contains("20 handed over"), "{said}");
+    let output = String::from_utf8_lossy(&drained.stdout).into_owned();
+    assert!(drained.status.success() && output.contains("20 handed over"), "{output}");
     // The drained node still serves requests but is no longer in any mirror list.
     assert!(site[0].get(&origin.url(&path(0))).body == body(0));
-    let listed = || site[1].ask("GET", "/-/mirrorlist/x", &site[1].address(), &[]);
+    let listed = || site[1].request("GET", "/-/mirrorlist/x", &site[1].address(), &[]);
     let own = site[0].address();
     site[1].wait_for(|| !String::from_utf8_lossy(&listed().body).contains(&own));
     site[0].stop();
@@ -277,15 +277,15 @@ fn a_rolling_restart_under_load_costs_no_client_an_error() {
                     n = (n + 1) % paths.len();
                     // Like a client with a mirror list, use the first node that responds, starting at a different one
                     // each time.
-                    let answer = (0..3).find_map(|next| {
+                    let response = (0..3).find_map(|next| {
                         let url = origin.url(&paths[n]);
                         fetch(lan, addresses[(n + client + next) % 3], &url)
                     });
-                    let answer = answer.unwrap_or_else(|| panic!("no node answers for {}", paths[n]));
+                    let response = response.unwrap_or_else(|| panic!("no node answers for {}", paths[n]));
                     assert!(
-                        answer.status == 200 && answer.complete && answer.body == body(n),
+                        response.status == 200 && response.complete && response.body == body(n),
                         "{n}: {}",
-                        answer.status
+                        response.status
                     );
                     done.fetch_add(1, Ordering::Relaxed);
                 }
@@ -305,11 +305,11 @@ fn a_rolling_restart_under_load_costs_no_client_an_error() {
 }
 
 /// Returns `None` if the connection fails or closes before a response. A real client would then try the next node.
-fn fetch(lan: &Lan, node: SocketAddr, url: &str) -> Option<Answer> {
+fn fetch(lan: &Lan, node: SocketAddr, url: &str) -> Option<Response> {
     let mut stream = lan.uplink().connect(node).ok()?;
     let host = url.split('/').nth(2).unwrap();
     stream.write_all(format!("GET {url} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes()).ok()?;
-    Connection::over(stream).answer(false)
+    Connection::over(stream).read_response(false)
 }
 
 /// Changes the address of `h2`, the second host, while its node is running.
@@ -347,7 +347,7 @@ fn renumbered(more: &[&str; 3]) {
             let (url, body) = (origin.url(&path), content(1, 200_000));
             origin.put(&path, Page::new(body.clone()));
             assert!(site[holder].get(&url).body == body && site[reader].get(&url).body == body);
-            (origin.seen(&path).len(), origin.sent(&path)) == (1, body.len())
+            (origin.requests(&path).len(), origin.sent(&path)) == (1, body.len())
         });
     }
 }
@@ -372,17 +372,19 @@ fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
     let origin = origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let site: Vec<Node> = (0..2).map(|place| start(&lan, place, TOKEN, &seeds)).collect();
-    site[1].wait_for_words("responds over TCP but not over UDP");
+    site[1].wait_for_log("responds over TCP but not over UDP");
     let url = origin.url(RPM);
     origin.put(RPM, Page::new(content(1, 500_000)));
     for node in &site {
-        let answer = node.get(&url);
-        assert!(answer.body == content(1, 500_000) && answer.field("cache-status").unwrap().contains("fwd=uri-miss"));
+        let response = node.get(&url);
+        assert!(
+            response.body == content(1, 500_000) && response.header("cache-status").unwrap().contains("fwd=uri-miss")
+        );
         assert_eq!(alive(node), 1);
     }
-    assert_eq!(origin.seen(RPM).len(), 2, "each by itself");
+    assert_eq!(origin.requests(RPM).len(), 2, "each by itself");
     assert_eq!(site[1].log().matches("responds over TCP but not over UDP").count(), 1, "said once");
     let examined = site[1].command(&["doctor"]).output().unwrap();
-    let said = String::from_utf8_lossy(&examined.stdout).into_owned();
-    assert!(said.contains(&format!("{}:3142 responds over TCP but not over UDP", lan.host(0).address())), "{said}");
+    let output = String::from_utf8_lossy(&examined.stdout).into_owned();
+    assert!(output.contains(&format!("{}:3142 responds over TCP but not over UDP", lan.host(0).address())), "{output}");
 }

@@ -20,7 +20,7 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
     origin.put("/image_1.deb", Page::new(piece.clone()).times(PIECES));
 
     // The client reads nothing until the node has downloaded the whole file.
-    let mut client = ask(&node, &origin.url("/image_1.deb"));
+    let mut client = send_request(&node, &origin.url("/image_1.deb"));
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while origin.sent("/image_1.deb") < PIECES * PIECE {
         assert_flat(&node);
@@ -36,10 +36,10 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
     };
     read(&node, &mut client);
     // Test a hit on a newly cached object, and then a hit that needs verification after a restart.
-    read(&node, &mut ask(&node, &origin.url("/image_1.deb")));
+    read(&node, &mut send_request(&node, &origin.url("/image_1.deb")));
     node.stop();
     node.run();
-    read(&node, &mut ask(&node, &origin.url("/image_1.deb")));
+    read(&node, &mut send_request(&node, &origin.url("/image_1.deb")));
     assert_eq!(origin.sent("/image_1.deb"), PIECES * PIECE);
 }
 
@@ -55,17 +55,17 @@ fn memory_does_not_grow_with_the_number_of_objects() {
         let path = format!("/p{i}_1.deb");
         origin.put(&path, Page::new(body.clone()));
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
-        assert!(client.answer(false).unwrap().body == body, "{path}");
+        assert!(client.read_response(false).unwrap().body == body, "{path}");
         origin.remove(&path);
         assert_flat(&node);
     }
 }
 
-fn ask(node: &Node, url: &str) -> Connection {
+fn send_request(node: &Node, url: &str) -> Connection {
     let host = url.split('/').nth(2).unwrap();
     let mut client = Connection::open(&node.address());
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"));
-    assert_eq!(client.head().unwrap().0, 200);
+    assert_eq!(client.read_head().unwrap().0, 200);
     client
 }
 

@@ -1,9 +1,9 @@
 //! Tests repositories whose mirrors are listed in a metalink.
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, request};
+use imirror_tests::http::{Response, request};
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 const LIST: &str = "/metalink?repo=lab&arch=x86_64";
 
@@ -23,7 +23,7 @@ fn mirrors(node: &Node) -> Vec<String> {
     serde_json::from_value(list).unwrap()
 }
 
-fn get(node: &Node, path: &str) -> Answer {
+fn get(node: &Node, path: &str) -> Response {
     request(&node.address(), "GET", path, &node.address(), &[])
 }
 
@@ -68,9 +68,9 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     // An invalid or unavailable metalink leaves the current mirrors in place.
     lists.put(LIST, Page::new(b"<html>Log in</html>".to_vec()));
     node.signal("-HUP");
-    node.wait_for_words("the list contains no HTTP or HTTPS repository mirror");
+    node.wait_for_log("the list contains no HTTP or HTTPS repository mirror");
     assert_eq!(mirrors(&node), [three.as_str()]);
-    lists.put(LIST, metalink(&[two]).with(Trouble::Status(503)));
+    lists.put(LIST, metalink(&[two]).with_misbehaviour(Misbehaviour::Status(503)));
     node.stop();
     node.run();
     assert_eq!(mirrors(&node), [three.as_str()]);

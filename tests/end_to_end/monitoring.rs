@@ -23,9 +23,9 @@ fn promtool(arguments: &[&str], input: &[u8]) -> String {
         .spawn()
         .expect("promtool is installed (it comes with the package prometheus)");
     tool.stdin.take().unwrap().write_all(input).unwrap();
-    let said = tool.wait_with_output().unwrap();
-    let text = [said.stdout, said.stderr].concat();
-    assert!(said.status.success(), "{}", String::from_utf8_lossy(&text));
+    let output = tool.wait_with_output().unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
     String::from_utf8(text).unwrap()
 }
 
@@ -36,7 +36,7 @@ fn metrics_in(text: &str) -> BTreeSet<String> {
 }
 
 fn metrics(node: &Node) -> Vec<u8> {
-    node.ask("GET", "/-/metrics", &node.address(), &[]).body
+    node.request("GET", "/-/metrics", &node.address(), &[]).body
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn token_in_a_url_is_redacted_everywhere() {
         node.get(&origin.url(&format!("{base}/{path}")));
     }
     node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 1);
-    let page = |path: &str| String::from_utf8(node.ask("GET", path, &node.address(), &[]).body).unwrap();
-    let said = |verb: &[&str]| String::from_utf8(node.command(verb).output().unwrap().stdout).unwrap();
+    let page = |path: &str| String::from_utf8(node.request("GET", path, &node.address(), &[]).body).unwrap();
+    let said = |subcommand: &[&str]| String::from_utf8(node.command(subcommand).output().unwrap().stdout).unwrap();
     let access_log = node.dir().join("state/access.log");
     node.wait_for(|| std::fs::read_to_string(&access_log).unwrap().contains("b_1_all.deb"));
     for (place, text) in [
@@ -121,12 +121,12 @@ fn deployment_files_use_only_existing_metrics() {
 fn documented_prometheus_configuration_is_valid() {
     let guide = std::fs::read_to_string(deployed("../docs/operating.md")).unwrap();
     let text = guide.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("a configuration");
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::copy(deployed("prometheus/alerts.yml"), folder.path().join("alerts.yml")).unwrap();
-    let file = folder.path().join("prometheus.yml");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::copy(deployed("prometheus/alerts.yml"), dir.path().join("alerts.yml")).unwrap();
+    let file = dir.path().join("prometheus.yml");
     std::fs::write(&file, text).unwrap();
-    let said = promtool(&["check", "config", file.to_str().unwrap()], b"");
-    assert!(said.contains("1 rule files found"), "{said}");
+    let output = promtool(&["check", "config", file.to_str().unwrap()], b"");
+    assert!(output.contains("1 rule files found"), "{output}");
 }
 
 #[test]
@@ -154,8 +154,8 @@ fn grafana_dashboard_is_valid() {
         let filled = expression.replace("$__rate_interval", "5m").replace("$__range", "1d").replace("$instance", ".*");
         rules += &format!("  - record: panel:{i}\n    expr: {}\n", serde_json::Value::from(filled));
     }
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("rules.yml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("rules.yml");
     std::fs::write(&file, rules).unwrap();
     promtool(&["check", "rules", file.to_str().unwrap()], b"");
 }

@@ -7,14 +7,14 @@ use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
+use crate::corrupt_peer::CorruptPeer;
 use crate::lan_site::{NAMES, RPM, TOKEN, alive, knows, origin, start};
-use crate::liar::Liar;
 
 const RATE: &str = "10mbit";
 const SIZE: usize = 10_000_000;
 
 /// Two nodes on slow links hold an object that a third node does not have.
-struct Scene {
+struct Fixture {
     site: Vec<Node>,
     origin: Origin,
     lan: Lan,
@@ -25,14 +25,14 @@ struct Scene {
     fetched: usize,
 }
 
-impl Scene {
+impl Fixture {
     fn of_two_nodes() -> Self {
         let (lan, origin, url, body) = Self::begin();
         // Partition the two nodes, so that each fetches its own copy.
-        lan.part(&[0], &[1]);
+        lan.partition(&[0], &[1]);
         let mut site: Vec<Node> = (0..2).map(|place| start(&lan, place, TOKEN, "")).collect();
         assert!(site.iter().all(|node| node.get(&url).body == body));
-        lan.unite();
+        lan.remove_partitions();
         site.push(start(&lan, 2, TOKEN, ""));
         site.iter().for_each(|node| node.wait_for(|| alive(node) == 3));
         site[2].wait_for(|| NAMES[..2].iter().all(|name| knows(&site[2], name, 1)));
@@ -50,7 +50,7 @@ impl Scene {
 
     fn slow(lan: Lan, origin: Origin, url: String, body: Vec<u8>, site: Vec<Node>) -> Self {
         [0, 1].iter().for_each(|place| lan.limit(*place, RATE));
-        let fetched = origin.seen(RPM).len();
+        let fetched = origin.requests(RPM).len();
         let before = [0, 1].map(|place| lan.sent_by(place));
         Self { site, origin, lan, url, body, before, fetched }
     }
@@ -61,12 +61,12 @@ impl Scene {
         let mut client = Connection::over(host.connect((host.address(), 3142).into()).unwrap());
         let authority = self.url.split('/').nth(2).unwrap();
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {authority}\r\n\r\n", self.url));
-        assert!(client.head().is_some() && client.read(100_000) == self.body[..100_000]);
-        self.asker().wait_for(|| self.sent().iter().all(|sent| *sent > 1_000_000));
+        assert!(client.read_head().is_some() && client.read(100_000) == self.body[..100_000]);
+        self.requester().wait_for(|| self.sent().iter().all(|sent| *sent > 1_000_000));
         client
     }
 
-    fn asker(&self) -> &Node {
+    fn requester(&self) -> &Node {
         self.site.last().unwrap()
     }
 
@@ -75,10 +75,10 @@ impl Scene {
     }
 
     /// Asserts that the client receives the rest of the object, with no upstream request and little duplicate transfer.
-    fn goes_well(&self, mut client: Connection) {
+    fn assert_succeeds(&self, mut client: Connection) {
         assert!(client.read(SIZE - 100_000) == self.body[100_000..]);
-        assert_eq!(self.origin.seen(RPM).len(), self.fetched);
-        let received = self.asker().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
+        assert_eq!(self.origin.requests(RPM).len(), self.fetched);
+        let received = self.requester().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
         let size = SIZE as u64;
         assert!((size..=size * 105 / 100).contains(&received), "{received} bytes for {size}");
         // The margin covers packet headers and data that was in flight from a failed peer.
@@ -89,9 +89,9 @@ impl Scene {
 
 #[test]
 fn two_slow_peers_each_send_half() {
-    let scene = Scene::of_two_nodes();
+    let scene = Fixture::of_two_nodes();
     let client = scene.client();
-    scene.goes_well(client);
+    scene.assert_succeeds(client);
     let sent = scene.sent();
     // Equal shares on both links halve the download time. Packet headers add about 5%.
     assert!(sent.iter().sum::<u64>() < SIZE as u64 * 110 / 100, "{sent:?}");
@@ -100,33 +100,33 @@ fn two_slow_peers_each_send_half() {
 
 #[test]
 fn frozen_peer_is_replaced() {
-    let mut scene = Scene::of_two_nodes();
+    let mut scene = Fixture::of_two_nodes();
     let client = scene.client();
     scene.site[0].signal("-STOP");
-    scene.goes_well(client);
+    scene.assert_succeeds(client);
     scene.site[0].kill();
 }
 
 #[test]
 fn dead_peer_is_replaced() {
-    let mut scene = Scene::of_two_nodes();
+    let mut scene = Fixture::of_two_nodes();
     let client = scene.client();
     scene.site[1].kill();
-    scene.goes_well(client);
+    scene.assert_succeeds(client);
 }
 
 #[test]
 fn peer_that_sends_wrong_bytes_is_replaced() {
-    let (lan, origin, url, body) = Scene::begin();
+    let (lan, origin, url, body) = Fixture::begin();
     let holder = start(&lan, 0, TOKEN, "");
     assert!(holder.get(&url).body == body);
     let seed = format!("{}:3142", lan.host(0).address());
     let listen = (lan.host(1).address(), 3142).into();
-    let _liar = lan.host(1).within(|| Liar::start(TOKEN, listen, &seed, &url, &body, 1_500_000));
-    let asker = start(&lan, 2, TOKEN, "");
-    asker.wait_for(|| knows(&asker, NAMES[0], 1) && knows(&asker, "liar", 1));
-    let scene = Scene::slow(lan, origin, url, body, vec![holder, asker]);
+    let _liar = lan.host(1).within(|| CorruptPeer::start(TOKEN, listen, &seed, &url, &body, 1_500_000));
+    let requester = start(&lan, 2, TOKEN, "");
+    requester.wait_for(|| knows(&requester, NAMES[0], 1) && knows(&requester, "liar", 1));
+    let scene = Fixture::slow(lan, origin, url, body, vec![holder, requester]);
     let client = scene.client();
-    scene.goes_well(client);
-    scene.asker().wait_for_words("a peer violated the protocol: it sent object data that does not match the digest");
+    scene.assert_succeeds(client);
+    scene.requester().wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
 }

@@ -9,7 +9,7 @@ use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use super::site::site;
 
@@ -17,8 +17,8 @@ use super::site::site;
 fn begin(node: &Node, origin: &Origin, path: &str, at_first: usize) -> (Connection, Vec<u8>, usize) {
     let mut connection = Connection::open(&node.address());
     connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(path), origin.address()));
-    let (status, fields) = connection.head().unwrap();
-    let length = fields.iter().find(|(name, _)| name == "content-length").unwrap().1.parse().unwrap();
+    let (status, headers) = connection.read_head().unwrap();
+    let length = headers.iter().find(|(name, _)| name == "content-length").unwrap().1.parse().unwrap();
     let part = connection.read(at_first);
     assert_eq!((status, part.len()), (200, at_first));
     (connection, part, length)
@@ -31,18 +31,18 @@ fn shutdown_lets_clients_finish() {
     let (hit, miss) = (content(1, 30_000_000), content(2, 3_000_000));
     origin.put("/hit_1.deb", Page::new(hit.clone()));
     assert_eq!(node.get(&origin.url("/hit_1.deb")).body, hit);
-    origin.put("/miss_1.deb", Page::new(miss.clone()).with(Trouble::StallAt(1_000_000)));
+    origin.put("/miss_1.deb", Page::new(miss.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     // One client reads a cached file slowly, and another waits for upstream.
     let mut downloads = [(begin(&node, &origin, "/hit_1.deb", 1000), &hit)];
     let mut others = [(begin(&node, &origin, "/miss_1.deb", 500_000), &miss)];
     node.signal("-TERM");
-    node.wait_for_words("stopping");
+    node.wait_for_log("stopping");
     origin.release();
     for ((connection, part, length), body) in downloads.iter_mut().chain(&mut others) {
         part.extend(connection.read(*length - part.len()));
         assert!(part == *body, "{} of {length}", part.len());
     }
-    assert_eq!(node.ended(), Some(0), "{}", node.log());
+    assert_eq!(node.wait_for_exit(), Some(0), "{}", node.log());
     node.run();
     assert_eq!(node.get(&origin.url("/miss_1.deb")).body, miss);
     assert_eq!(origin.sent("_1.deb"), hit.len() + miss.len(), "both were stored");
@@ -60,25 +60,25 @@ fn shutdown_closes_a_pipelined_connection_between_responses() {
     let mut warm = Connection::open(&node.address());
     for _ in 0..2 {
         warm.send(&get);
-        assert_eq!(warm.answer(false).expect("an answer").body, body);
+        assert_eq!(warm.read_response(false).expect("an answer").body, body);
     }
     let mut idle = Connection::open(&node.address());
     idle.send(&get);
-    assert_eq!(idle.answer(false).expect("an answer").body, body);
+    assert_eq!(idle.read_response(false).expect("an answer").body, body);
     let mut row = Connection::open(&node.address());
     row.send(&get.repeat(ROW));
-    assert_eq!(row.head().expect("an answer").0, 200);
+    assert_eq!(row.read_head().expect("an answer").0, 200);
     node.signal("-TERM");
-    node.wait_for_words("stopping");
-    assert!(idle.answer(false).is_none(), "it is closed, and nothing more is said");
+    node.wait_for_log("stopping");
+    assert!(idle.read_response(false).is_none(), "it is closed, and nothing more is said");
     assert!(row.read(body.len()) == body);
-    let mut answers = 1;
-    while let Some(answer) = row.answer(false) {
-        assert!(answer.complete && answer.body == body);
-        answers += 1;
+    let mut responses = 1;
+    while let Some(response) = row.read_response(false) {
+        assert!(response.complete && response.body == body);
+        responses += 1;
     }
-    assert!(answers <= ROW);
-    assert_eq!(node.ended(), Some(0), "{}", node.log());
+    assert!(responses <= ROW);
+    assert_eq!(node.wait_for_exit(), Some(0), "{}", node.log());
 }
 
 #[test]
@@ -86,12 +86,12 @@ fn shutdown_serves_a_client_that_has_just_connected() {
     let mut node = Node::start(&[], "");
     let mut early = Connection::open(&node.address());
     // Once this later request has been served, the earlier connection has been accepted too.
-    assert_eq!(node.ask("GET", "/-/health", &node.address(), &[]).status, 200);
+    assert_eq!(node.request("GET", "/-/health", &node.address(), &[]).status, 200);
     node.signal("-TERM");
-    node.wait_for_words("stopping");
+    node.wait_for_log("stopping");
     early.send("GET /-/health HTTP/1.1\r\nHost: lab1\r\n\r\n");
-    assert_eq!(early.answer(false).expect("an answer").status, 200);
-    assert_eq!(node.ended(), Some(0), "{}", node.log());
+    assert_eq!(early.read_response(false).expect("an answer").status, 200);
+    assert_eq!(node.wait_for_exit(), Some(0), "{}", node.log());
 }
 
 #[test]
@@ -99,25 +99,25 @@ fn a_second_signal_stops_at_once_and_nothing_is_lost() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
     let body = content(3, 3_000_000);
-    origin.put("/p_1.deb", Page::new(body.clone()).with(Trouble::StallAt(2_000_000)));
+    origin.put("/p_1.deb", Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
     let (mut connection, part, length) = begin(&node, &origin, "/p_1.deb", 1_500_000);
     node.signal("-TERM");
-    node.wait_for_words("stopping");
+    node.wait_for_log("stopping");
     node.signal("-TERM");
     let rest = connection.read(length - part.len());
     assert!(part.len() + rest.len() < length, "cut, and seen to be");
-    assert_eq!(node.ended(), Some(0), "{}", node.log());
+    assert_eq!(node.wait_for_exit(), Some(0), "{}", node.log());
     origin.put("/p_1.deb", Page::new(body.clone()));
     node.run();
     assert_eq!(node.get(&origin.url("/p_1.deb")).body, body);
-    let ranges: Vec<_> = origin.seen("/p_1.deb").iter().map(|seen| seen.fields.get("range").cloned()).collect();
+    let ranges: Vec<_> = origin.requests("/p_1.deb").iter().map(|seen| seen.headers.get("range").cloned()).collect();
     assert_eq!(ranges, [None, Some("bytes=2000000-".into())], "{}", node.log());
 }
 
 #[test]
 fn service_manager_receives_notifications() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("notify");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let next = || {
@@ -142,13 +142,13 @@ fn service_manager_receives_notifications() {
     node.signal("-TERM");
     let stopping = std::iter::repeat_with(next).find(|message| !message.starts_with("WATCHDOG=1")).unwrap();
     assert!(stopping.lines().any(|line| line == "STOPPING=1"), "{stopping}");
-    assert_eq!(node.ended(), Some(0));
+    assert_eq!(node.wait_for_exit(), Some(0));
 }
 
 #[test]
 fn control_socket_is_restricted_to_its_owner() {
     for umask in ["000", "022", "277"] {
-        let mut node = Node::new(free_port(), &[], "").under(&["sh", "-c", "umask $0; exec \"$@\"", umask]);
+        let mut node = Node::new(free_port(), &[], "").wrapped_in(&["sh", "-c", "umask $0; exec \"$@\"", umask]);
         node.run();
         let mode = std::fs::metadata(node.dir().join("state/control.sock")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "umask {umask}");
@@ -158,8 +158,8 @@ fn control_socket_is_restricted_to_its_owner() {
 
 /// Returns the error message and exit code of a node that cannot start.
 fn refused(node: &Node) -> (String, Option<i32>) {
-    let ran = node.command(&["run"]).output().unwrap();
-    (String::from_utf8(ran.stderr).unwrap(), ran.status.code())
+    let output = node.command(&["run"]).output().unwrap();
+    (String::from_utf8(output.stderr).unwrap(), output.status.code())
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn startup_failure_reports_cause_and_remedy() {
     expect(&node, &["imirror.toml:3", "/state/token", "Not a directory"], 2);
 
     // Dropping all capabilities makes root subject to file permissions.
-    let node = fresh().under(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
+    let node = fresh().wrapped_in(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
     let cache = node.dir().join("cache");
     std::fs::create_dir(&cache).unwrap();
     std::fs::set_permissions(&cache, std::fs::Permissions::from_mode(0o500)).unwrap();
@@ -214,9 +214,9 @@ fn startup_failure_reports_cause_and_remedy() {
     assert_eq!(without.status.code(), Some(2), "{without:?}");
 }
 
-fn said(node: &Node, line: &[&str]) -> String {
-    let ran = node.command(line).output().unwrap();
-    String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap()
+fn output_of(node: &Node, line: &[&str]) -> String {
+    let output = node.command(line).output().unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
 #[test]
@@ -230,10 +230,14 @@ fn failed_node_is_reported_missing_but_a_departed_node_is_not() {
         gone.iter().map(|it| it["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     nodes[0].wait_for(|| names(&nodes[0]) == ["lab3"]);
-    let shown = said(&nodes[0], &["nodes"]);
+    let shown = output_of(&nodes[0], &["nodes"]);
     let line = shown.lines().find(|line| line.starts_with("lab3")).expect("a line for the dead");
     assert!(line.contains("gone for") && !shown.contains("lab2"), "{shown}");
-    assert!(said(&nodes[0], &["status"]).contains("GONE        lab3 for"), "{}", said(&nodes[0], &["status"]));
+    assert!(
+        output_of(&nodes[0], &["status"]).contains("GONE        lab3 for"),
+        "{}",
+        output_of(&nodes[0], &["status"])
+    );
     let examined = String::from_utf8(nodes[0].doctor().stdout).unwrap();
     assert!(examined.contains("warn  node            lab3 has been missing"), "{examined}");
     assert!(!examined.contains("lab2"), "{examined}");
@@ -246,10 +250,14 @@ fn doctor_gives_advice_for_an_unresponsive_server_but_not_a_mistyped_one() {
     let node = Node::start(&[&silent], "");
     // A mistyped host name is not reported as a problem of the site.
     assert_eq!(node.get("http://mirrror.invalid/p_1.deb").status, 504);
-    assert!(!said(&node, &["status"]).contains("UNREACHABLE"), "{}", said(&node, &["status"]));
-    assert!(said(&node, &["status"]).contains("cannot resolve mirrror.invalid"), "{}", said(&node, &["status"]));
+    assert!(!output_of(&node, &["status"]).contains("UNREACHABLE"), "{}", output_of(&node, &["status"]));
+    assert!(
+        output_of(&node, &["status"]).contains("cannot resolve mirrror.invalid"),
+        "{}",
+        output_of(&node, &["status"])
+    );
     assert_eq!(node.get(&format!("http://{silent}/p_1.deb")).status, 502);
-    node.wait_for(|| said(&node, &["status"]).contains("UNREACHABLE"));
+    node.wait_for(|| output_of(&node, &["status"]).contains("UNREACHABLE"));
     let examined = String::from_utf8(node.doctor().stdout).unwrap();
     assert!(examined.contains(&format!("warn  upstream        {silent}")), "{examined}");
     assert!(examined.contains("Check the internet connection"), "{examined}");
@@ -259,18 +267,18 @@ fn doctor_gives_advice_for_an_unresponsive_server_but_not_a_mistyped_one() {
 fn client_list_shows_the_setting_that_permits_a_refused_client() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    assert!(said(&node, &["clients"]).contains("No clients have used this node yet"));
+    assert!(output_of(&node, &["clients"]).contains("No clients have used this node yet"));
     origin.put("/p_1.deb", Page::new(content(1, 2048)));
     (0..2).for_each(|_| assert_eq!(node.get(&origin.url("/p_1.deb")).status, 200));
-    node.wait_for(|| said(&node, &["clients"]).contains("2         4.0 KiB   2.0 KiB  lab1"));
-    assert!(said(&node, &["clients"]).contains("127.0.0.1  0 s ago"), "{}", said(&node, &["clients"]));
+    node.wait_for(|| output_of(&node, &["clients"]).contains("2         4.0 KiB   2.0 KiB  lab1"));
+    assert!(output_of(&node, &["clients"]).contains("127.0.0.1  0 s ago"), "{}", output_of(&node, &["clients"]));
     // The client is still listed after a restart with a configuration that no longer permits it.
     node.stop();
     let config = node.dir().join("imirror.toml");
     let text = std::fs::read_to_string(&config).unwrap() + "[clients]\nallow = [\"192.0.2.0/24\"]\n";
     std::fs::write(&config, text).unwrap();
     node.run();
-    let shown = said(&node, &["clients"]);
+    let shown = output_of(&node, &["clients"]);
     assert!(shown.contains("4.0 KiB   2.0 KiB  lab1") && shown.contains("refused"), "{shown}");
     assert!(shown.contains("allow = [\"192.0.2.0/24\", \"127.0.0.1\"]"), "{shown}");
     let refused = node.get(&origin.url("/p_1.deb"));
@@ -285,7 +293,7 @@ fn why_reports_location_source_and_errors_of_a_file() {
     origin.put("/pool/vlc_3.0.21-1_amd64.deb", Page::new(content(1, 3000)));
     (0..2).for_each(|_| assert_eq!(nodes[0].get(&url).status, 200));
     for name in ["vlc", "vlc:amd64", "vlc_3.0.21-1_amd64.deb", &url, url.trim_start_matches("http://")] {
-        let why = said(&nodes[0], &["why", name]);
+        let why = output_of(&nodes[0], &["why", name]);
         assert!(why.starts_with(&format!("{url}\n")), "{name}: {why}");
         for part in
             ["2.9 KiB, cached", "came from     127.0.0.1", "for 127.0.0.1: downloaded from upstream", "from this node"]
@@ -294,33 +302,37 @@ fn why_reports_location_source_and_errors_of_a_file() {
         }
     }
     // The second node would get the file from the first.
-    nodes[1].wait_for(|| said(&nodes[1], &["lookup", &url]).contains("next time get it from lab1"));
-    assert!(said(&nodes[1], &["why", &url]).contains("other nodes   lab1"), "{}", said(&nodes[1], &["why", &url]));
+    nodes[1].wait_for(|| output_of(&nodes[1], &["lookup", &url]).contains("next time get it from lab1"));
+    assert!(
+        output_of(&nodes[1], &["why", &url]).contains("other nodes   lab1"),
+        "{}",
+        output_of(&nodes[1], &["why", &url])
+    );
     // The second node also finds the file by package name, and shows the clients of the node that holds it.
-    let why = said(&nodes[1], &["why", "vlc"]);
+    let why = output_of(&nodes[1], &["why", "vlc"]);
     for part in [&url, "other nodes   lab1", "for 127.0.0.1: downloaded from upstream", "from lab1 after revalidation"]
     {
         assert!(why.contains(part), "{part}: {why}");
     }
     assert_eq!(nodes[0].get(&origin.url("/pool/none_1_all.deb")).status, 404);
-    let why = said(&nodes[0], &["why", "none"]);
+    let why = output_of(&nodes[0], &["why", "none"]);
     assert!(why.contains("not found upstream (status 404)") && !why.contains("came from"), "{why}");
     // A private response passes through and is not stored.
-    origin.put("/pool/private_1_all.deb", Page::new(content(2, 500)).saying("Cache-Control: private"));
+    origin.put("/pool/private_1_all.deb", Page::new(content(2, 500)).with_header("Cache-Control: private"));
     assert_eq!(nodes[0].get(&origin.url("/pool/private_1_all.deb")).status, 200);
-    let why = said(&nodes[0], &["why", "private"]);
+    let why = output_of(&nodes[0], &["why", "private"]);
     assert!(why.contains("not cached") && why.contains("\n  log  "), "{why}");
     let nothing = nodes[0].command(&["why", "vcl"]).output().unwrap();
     assert!(
         nothing.status.code() == Some(1) && nothing.stdout.starts_with(b"No client has requested vcl"),
         "{nothing:?}"
     );
-    assert!(said(&nodes[0], &["why", "“vlc”"]).contains("curly quotes"));
+    assert!(output_of(&nodes[0], &["why", "“vlc”"]).contains("curly quotes"));
     assert_eq!(nodes[0].command(&["why", " "]).output().unwrap().status.code(), Some(1));
     // A failed request is shown with its cause.
     origin.set_down(true);
     assert!(nodes[0].get(&origin.url("/pool/lost_1_all.deb")).status >= 500);
-    let why = said(&nodes[0], &["why", "lost"]);
+    let why = output_of(&nodes[0], &["why", "lost"]);
     assert!(why.contains("failed") && why.contains("\n  log  "), "{why}");
 }
 
@@ -331,15 +343,15 @@ fn manually_started_node_joins_after_a_restart() {
         node.run();
         node
     });
-    let shown: serde_json::Value = serde_json::from_str(&said(&first, &["site", "show", "--json"])).unwrap();
+    let shown: serde_json::Value = serde_json::from_str(&output_of(&first, &["site", "show", "--json"])).unwrap();
     let token = shown["token"].as_str().unwrap();
     // Repeating the command has the same result.
     for _ in 0..2 {
-        let told = said(&second, &["join", token]);
+        let told = output_of(&second, &["join", token]);
         assert!(told.contains("when the node restarts: stop it with Ctrl-C and start it again"), "{told}");
     }
     second.stop();
     second.run();
-    assert!(said(&second, &["join", token]).contains("is already part of site"));
+    assert!(output_of(&second, &["join", token]).contains("is already part of site"));
     assert_eq!(second.status()["site"]["id"], shown["id"]);
 }

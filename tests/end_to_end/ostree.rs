@@ -12,21 +12,21 @@ use tempfile::TempDir;
 use crate::clients::{find, run};
 
 /// An origin, a node and a scratch directory.
-struct World {
+struct Fixture {
     origin: Origin,
     node: Node,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        let (origin, folder) = (Origin::start(), TempDir::new().unwrap());
+        let (origin, dir) = (Origin::start(), TempDir::new().unwrap());
         let node = Node::start(&[origin.address()], "");
-        Self { origin, node, folder }
+        Self { origin, node, dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// Returns the node's base URL for files on the origin.
@@ -78,7 +78,7 @@ fn pull(repo: &Path) -> Output {
 
 #[test]
 fn ostree_objects_are_downloaded_once_for_all_clients() {
-    let world = World::new();
+    let world = Fixture::new();
     for version in 1..=2 {
         world.commit(version);
         for client in ["one", "other"] {
@@ -96,10 +96,10 @@ fn ostree_objects_are_downloaded_once_for_all_clients() {
 
 #[test]
 fn a_damaged_or_repacked_object_is_not_kept() {
-    let world = World::new();
+    let world = Fixture::new();
     world.commit(1);
     let (path, right) = world.files(".filez").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
-    let get = || world.node.ask("GET", &format!("/{}{path}", world.origin.address()), "x", &[]);
+    let get = || world.node.request("GET", &format!("/{}{path}", world.origin.address()), "x", &[]);
     let mut damaged = right.clone();
     damaged[right.len() / 2] ^= 1;
     let page = b"<!doctype html><html><body>Please log in</body></html>".to_vec();
@@ -115,14 +115,14 @@ fn a_damaged_or_repacked_object_is_not_kept() {
 
 #[test]
 fn libostree_fails_over_at_once_when_upstream_is_down() {
-    let world = World::new();
+    let world = Fixture::new();
     world.commit(1);
     world.origin.set_down(true);
     let agent = ["User-Agent: libostree/2022.7 flatpak/1.14"];
     for path in ["config", "summary", &world.files(".commit")[0].0] {
         let target = format!("/{}/{}", world.origin.address(), path.trim_start_matches('/'));
         let asked = Instant::now();
-        let refused = world.node.ask("GET", &target, "x", &agent);
+        let refused = world.node.request("GET", &target, "x", &agent);
         assert_eq!((refused.status, refused.body.len()), (404, 0), "{path}");
         assert!(asked.elapsed() < Duration::from_secs(30), "no patience is lost");
     }
@@ -130,7 +130,7 @@ fn libostree_fails_over_at_once_when_upstream_is_down() {
 
 #[test]
 fn flatpak_installs_from_the_node() {
-    let world = World::new();
+    let world = Fixture::new();
     let (repo, build) = (world.path("server"), world.path("build"));
     std::fs::create_dir_all(build.join("usr/share")).unwrap();
     std::fs::create_dir_all(build.join("files")).unwrap();
@@ -138,8 +138,8 @@ fn flatpak_installs_from_the_node() {
     std::fs::write(build.join("metadata"), "[Runtime]\nname=org.example.Platform\n").unwrap();
     let flatpak = |arguments: &[&str], user: &str| {
         let mut command = Command::new("flatpak");
-        command.args(arguments).env("FLATPAK_USER_DIR", world.path(user)).env("HOME", world.folder.path());
-        command.env("XDG_RUNTIME_DIR", world.folder.path());
+        command.args(arguments).env("FLATPAK_USER_DIR", world.path(user)).env("HOME", world.dir.path());
+        command.env("XDG_RUNTIME_DIR", world.dir.path());
         run(&mut command)
     };
     let (repo_path, build_path) = (repo.to_str().unwrap(), build.to_str().unwrap());

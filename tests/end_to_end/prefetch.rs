@@ -55,19 +55,19 @@ fn publish(origin: &Origin, day: u8, packages: &[Package]) {
 /// Requests the metadata as `apt-get update` does.
 fn update(node: &Node, origin: &Origin) {
     for path in [RELEASE, LIST] {
-        let answer = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
-        assert_eq!(answer.status, 200, "{path}");
+        let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
+        assert_eq!(response.status, 200, "{path}");
     }
 }
 
 fn get(node: &Node, origin: &Origin, name: &str, version: u8) -> Vec<u8> {
-    let answer = node.get(&origin.url(&pool(name, version)));
-    assert_eq!(answer.status, 200, "{name}");
-    answer.body
+    let response = node.get(&origin.url(&pool(name, version)));
+    assert_eq!(response.status, 200, "{name}");
+    response.body
 }
 
 /// Waits until the prefetcher has downloaded `packages` packages completely.
-fn wait_for_helper(node: &Node, packages: u64) {
+fn wait_for_prefetcher(node: &Node, packages: u64) {
     node.wait_for(|| {
         let helper = &node.status()["helper"];
         helper["wanted"] == packages && helper["present"] == packages
@@ -94,7 +94,7 @@ fn update_of_a_popular_package_is_prefetched() {
     get(&node, &origin, "rare", 1);
     let new = [package("vlc", 2, "", 300_000), package("rare", 2, "", 10_000), package("other", 1, "", 10)];
     publish(&origin, 2, &new);
-    wait_for_helper(&node, 1);
+    wait_for_prefetcher(&node, 1);
     origin.set_down(true);
     update(&node, &origin);
     assert_eq!(get(&node, &origin, "vlc", 2), new[0].body);
@@ -111,7 +111,7 @@ fn new_node_reads_package_indexes_that_clients_already_have() {
     publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
     let node = Node::start(&[origin.address()], &format!("{HELPER}prepopulate = [\"vlc\"]\n"));
     assert_eq!(node.get_with(&origin.url(RELEASE), &["Cache-Control: max-age=0"]).status, 200);
-    wait_for_helper(&node, 1);
+    wait_for_prefetcher(&node, 1);
     assert_eq!(origin.sent("vlc_1_amd64.deb"), 1000);
 }
 
@@ -127,7 +127,7 @@ fn popularity_survives_a_restart() {
     node.stop();
     publish(&origin, 2, &[package("vlc", 2, "", 2000)]);
     node.run();
-    wait_for_helper(&node, 1);
+    wait_for_prefetcher(&node, 1);
     assert_eq!(origin.sent("vlc_2_amd64.deb"), 2000);
 }
 
@@ -146,7 +146,7 @@ fn three_nodes_prefetch_each_package_once() {
         }
     }
     publish(&origin, 2, &all(2));
-    site.iter().for_each(|node| wait_for_helper(node, 6));
+    site.iter().for_each(|node| wait_for_prefetcher(node, 6));
     for (node, name) in site.iter().zip(names) {
         update(node, &origin);
         assert_eq!(get(node, &origin, name, 2), package(name, 2, "", 50_000).body);
@@ -161,7 +161,7 @@ fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
     let tree = TempDir::new().unwrap();
     let root = tree.path().join("repo");
     std::fs::create_dir_all(root.join("pool")).unwrap();
-    for (name, fields) in [
+    for (name, headers) in [
         ("im-vlc", "Depends: im-vlc-bin (>= 1.0), im-codec\nRecommends: im-skins"),
         ("im-vlc-bin", "Depends: im-missing | im-libc"),
         ("im-libc", ""),
@@ -171,9 +171,9 @@ fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
     ] {
         let build = tree.path().join(name);
         std::fs::create_dir_all(build.join("DEBIAN")).unwrap();
-        let fields = if fields.is_empty() { String::new() } else { format!("{fields}\n") };
+        let headers = if headers.is_empty() { String::new() } else { format!("{headers}\n") };
         let control = format!(
-            "Package: {name}\nVersion: 1.0\nArchitecture: amd64\nMaintainer: A <a@example.org>\n{fields}Description: test\n"
+            "Package: {name}\nVersion: 1.0\nArchitecture: amd64\nMaintainer: A <a@example.org>\n{headers}Description: test\n"
         );
         std::fs::write(build.join("DEBIAN/control"), control).unwrap();
         let package = root.join(format!("pool/{name}_1.0_amd64.deb"));
@@ -191,7 +191,7 @@ fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
     let node = Node::start(&[origin.address()], &format!("{HELPER}prepopulate = [\"im-vlc\", \"nothing\"]\n"));
     let (base, proxy) = (format!("http://{}", origin.address()), format!("http://{}", node.address()));
     apt_update(&base, &proxy, &tree.path().join("first client"));
-    wait_for_helper(&node, 5);
+    wait_for_prefetcher(&node, 5);
     assert_eq!(node.status()["helper"]["missing"].as_array().unwrap().len(), 1);
     assert_eq!(origin.sent("im-unrelated_1.0_amd64.deb"), 0);
 
@@ -218,13 +218,13 @@ fn listed_package_is_prefetched_before_the_first_client() {
     let node = Node::new(free_port(), &[origin.address()], &settings);
     let mut node = node.with_variable("IMIRROR_CACHE_SIZE", "10GiB");
     node.run();
-    wait_for_helper(&node, 3);
+    wait_for_prefetcher(&node, 3);
     assert_eq!((origin.sent("other_1_amd64.deb"), origin.sent("install.img")), (0, image.len()));
     origin.set_down(true);
     update(&node, &origin);
     assert_eq!(get(&node, &origin, "vlc", 1), packages[0].body);
     assert_eq!(get(&node, &origin, "codec", 1), packages[1].body);
-    let by_name = node.ask("GET", "/lab/images/install.img", &node.address(), &[]);
+    let by_name = node.request("GET", "/lab/images/install.img", &node.address(), &[]);
     assert_eq!((by_name.status, by_name.body == image), (200, true), "{}", String::from_utf8_lossy(&by_name.body));
 }
 
@@ -290,19 +290,19 @@ fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
 
 #[test]
 fn listed_package_is_found_under_the_mirror_root_for_every_family() {
-    for shows_folders in [false, true] {
+    for shows_dirs in [false, true] {
         let origin = Origin::start();
         let packages = publish_everything(&origin);
-        if shows_folders {
+        if shows_dirs {
             let page = "<html><a href=\"../\">..</a><a href=\"9/\">9/</a><a href=\"44/\">44/</a><a href=\"test/\">test/</a></html>";
             origin.put("/fedora/linux/releases/", Page::new(page.into()));
         }
         let listed = "prepopulate = [\"im-*\"]";
         let settings = format!("{HELPER}{listed}\n[repos.mirror]\nupstreams = [\"{}\"]\n", origin.url(""));
         let node = Node::start(&[origin.address()], &settings);
-        wait_for_helper(&node, 4);
-        if shows_folders {
-            assert!(origin.seen("/fedora/linux/releases/43/Everything/x86_64/os/repodata/repomd.xml").is_empty());
+        wait_for_prefetcher(&node, 4);
+        if shows_dirs {
+            assert!(origin.requests("/fedora/linux/releases/43/Everything/x86_64/os/repodata/repomd.xml").is_empty());
         }
         origin.set_down(true);
         for (path, body) in packages {
@@ -337,7 +337,7 @@ fn prefetcher_waits_for_its_window_and_yields_to_clients() {
     assert_eq!(get(&node, &origin, "vlc", 1).len(), size);
     assert!(run.wait().unwrap().success());
     assert_eq!(origin.sent("vlc_1_amd64.deb"), size);
-    wait_for_helper(&node, 1);
+    wait_for_prefetcher(&node, 1);
 }
 
 #[test]
@@ -352,15 +352,15 @@ fn prefetcher_resumes_after_a_restart() {
     node.stop();
     let mut again = node.with_variable("IMIRROR_HELPER_RATE_LIMIT", "0");
     again.run();
-    wait_for_helper(&again, 1);
-    let seen = origin.seen(&pool("vlc", 1));
-    assert!(seen.len() == 2 && seen[1].fields.contains_key("range"), "nothing comes twice");
+    wait_for_prefetcher(&again, 1);
+    let seen = origin.requests(&pool("vlc", 1));
+    assert!(seen.len() == 2 && seen[1].headers.contains_key("range"), "nothing comes twice");
     assert_eq!(get(&again, &origin, "vlc", 1), package("vlc", 1, "", size).body);
 }
 
 #[test]
 fn disabled_prefetcher_runs_only_on_request() {
-    let asked = |origin: &Origin| [RELEASE, LIST].map(|path| origin.seen(path).len());
+    let asked = |origin: &Origin| [RELEASE, LIST].map(|path| origin.requests(path).len());
     let [(origin, node, by_clients), (_other_origin, switched_on, _)] = [false, true].map(|enabled| {
         let origin = Origin::start();
         publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
@@ -375,7 +375,7 @@ fn disabled_prefetcher_runs_only_on_request() {
         (origin, node, by_clients)
     });
     // Wait until a node with prefetching enabled has finished, which gives the other node enough time to misbehave.
-    wait_for_helper(&switched_on, 2);
+    wait_for_prefetcher(&switched_on, 2);
     assert_eq!(asked(&origin), by_clients);
     assert_eq!((origin.sent("vlc_2_amd64.deb"), origin.sent("mc_1_amd64.deb")), (0, 0));
     let status = prefetch(&node, &["status"]).1;
@@ -398,15 +398,15 @@ fn client_cache_is_imported_after_verification() {
     let packages = [package("vlc", 1, "", 200_000), package("mc", 1, "", 1000), package("bad", 1, "", 500)];
     publish(&origin, 1, &packages);
     let node = Node::start(&[origin.address()], "");
-    let folder = TempDir::new().unwrap();
-    let put = |path: &str, bytes: &[u8]| std::fs::write(folder.path().join(path), bytes).unwrap();
-    std::fs::create_dir(folder.path().join("partial")).unwrap();
+    let directory = TempDir::new().unwrap();
+    let put = |path: &str, bytes: &[u8]| std::fs::write(directory.path().join(path), bytes).unwrap();
+    std::fs::create_dir(directory.path().join("partial")).unwrap();
     put("vlc_1_amd64.deb", &packages[0].body);
     put("partial/mc_1_amd64.deb", &packages[1].body);
     put("bad_1_amd64.deb", &content(99, 500));
     put("foreign_1_amd64.deb", b"what is this?");
     put("lock", b"");
-    let dir = folder.path().to_str().unwrap();
+    let dir = directory.path().to_str().unwrap();
     let (code, text) = prefetch(&node, &["import", dir]);
     assert!(code == 0 && text.contains("5 files: 0 imported (0 B), 0 already cached, 5 not listed"), "{text}");
 
@@ -458,7 +458,7 @@ fn superseded_packages_are_evicted_first() {
     get(&node, &origin, "hot", 5);
     node.wait_for(|| said("hot", 1)["stored"].is_null());
     assert!(!said("cold", 1)["stored"].is_null(), "it is still current, though nobody asks for it");
-    let metrics = node.ask("GET", "/-/metrics", &node.address(), &[]).body;
+    let metrics = node.request("GET", "/-/metrics", &node.address(), &[]).body;
     let metrics = String::from_utf8(metrics).unwrap();
     assert!(metrics.contains(&format!("imirror_repo_packages{{root=\"{}\"}} 2\n", origin.url(RELEASE))), "{metrics}");
 }
@@ -492,7 +492,7 @@ fn dnf_installs_listed_packages_while_upstream_is_down() {
     // The first client downloads only the metadata.
     let mut look = dnf_install(&lines, &tree.path().join("first"));
     look.arg("--assumeno").output().unwrap();
-    wait_for_helper(&node, 3);
+    wait_for_prefetcher(&node, 3);
     assert_eq!(origin.sent("im-other-1.0-1.noarch.rpm"), 0);
     origin.set_down(true);
     let client = tree.path().join("second");

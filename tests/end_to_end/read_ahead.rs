@@ -6,7 +6,7 @@ use std::ops::Range;
 use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use crate::site::site;
 
@@ -27,9 +27,12 @@ fn body(number: usize) -> Vec<u8> {
     [b"!<arch>\n".to_vec(), content(number as u64, 3000 + number)].concat()
 }
 
-fn put(origin: &Origin, numbers: Range<usize>, trouble: &Trouble) {
+fn put(origin: &Origin, numbers: Range<usize>, failure: &Misbehaviour) {
     for number in numbers {
-        origin.put(&path(number), Page::new(body(number)).saying("Cache-Control: max-age=3600").with(trouble.clone()));
+        origin.put(
+            &path(number),
+            Page::new(body(number)).with_header("Cache-Control: max-age=3600").with_misbehaviour(failure.clone()),
+        );
     }
 }
 
@@ -46,12 +49,12 @@ fn send(address: &str, requests: &str) -> Connection {
 }
 
 fn requests_for(origin: &Origin, numbers: Range<usize>) -> usize {
-    numbers.map(|number| origin.seen(&path(number)).len()).sum()
+    numbers.map(|number| origin.requests(&path(number)).len()).sum()
 }
 
 fn expect_packages(connection: &mut Connection, numbers: Range<usize>) {
     for number in numbers {
-        let response = connection.answer(false).unwrap();
+        let response = connection.read_response(false).unwrap();
         assert!(response.status == 200 && response.body == body(number), "package {number}: {}", response.status);
     }
 }
@@ -77,7 +80,7 @@ fn access_log(node: &Node, lines: usize) -> String {
 #[test]
 fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
     let (origin, node) = pair();
-    put(&origin, 0..12, &Trouble::Mute);
+    put(&origin, 0..12, &Misbehaviour::NoResponse);
     expect_read_ahead(&origin, &node, &mut send(&node.address(), &gets(&origin, 0..12)));
     let log = access_log(&node, 12);
     assert_eq!(log.lines().count(), 12, "{log}");
@@ -89,7 +92,7 @@ fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
 #[test]
 fn requests_to_a_mirror_that_arrive_in_pieces_are_read_ahead() {
     let (origin, node) = pair();
-    put(&origin, 0..12, &Trouble::Mute);
+    put(&origin, 0..12, &Misbehaviour::NoResponse);
     let get =
         |number| format!("GET /{}{} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address(), path(number), node.address());
     let requests: String = (0..12).map(get).collect();
@@ -108,12 +111,12 @@ fn packages_are_read_ahead_in_front_of_a_central_proxy() {
         "[central_proxy]\nlisten = \"{listen}\"\naddress = \"{address}\"\nclient_address = \"x-forwarded-for\"\n"
     );
     let node = Node::start(&[origin.address()], &section);
-    put(&origin, 0..14, &Trouble::Mute);
+    put(&origin, 0..14, &Misbehaviour::NoResponse);
     central.put("/news", Page::new(b"news".to_vec()));
     let page = format!("GET {} HTTP/1.1\r\nHost: {address}\r\n\r\n", central.url("/news"));
     let mut connection = send(&listen.to_string(), &[gets(&origin, 0..12), page, gets(&origin, 12..14)].concat());
     expect_read_ahead(&origin, &node, &mut connection);
-    assert_eq!(connection.answer(false).unwrap().body, b"news");
+    assert_eq!(connection.read_response(false).unwrap().body, b"news");
     expect_packages(&mut connection, 12..14);
     assert_eq!(requests_for(&origin, 0..14), 14);
 }
@@ -122,8 +125,8 @@ fn packages_are_read_ahead_in_front_of_a_central_proxy() {
 fn queued_packages_come_from_peers() {
     let origin = Origin::start();
     let nodes = site(2, &origin);
-    put(&origin, 0..1, &Trouble::Mute);
-    put(&origin, 1..4, &Trouble::None);
+    put(&origin, 0..1, &Misbehaviour::NoResponse);
+    put(&origin, 1..4, &Misbehaviour::None);
     expect_packages(&mut send(&nodes[0].address(), &gets(&origin, 1..4)), 1..4);
     nodes[0].wait_for_objects(3);
     let mut connection = send(&nodes[1].address(), &gets(&origin, 0..4));
@@ -138,7 +141,7 @@ fn queued_packages_come_from_peers() {
 #[test]
 fn thousand_queued_requests_get_their_responses_in_order() {
     let (origin, node) = pair();
-    put(&origin, 0..100, &Trouble::None);
+    put(&origin, 0..100, &Misbehaviour::None);
     let mut connection = send(&node.address(), &gets(&origin, 0..100).repeat(10));
     (0..10).for_each(|_| expect_packages(&mut connection, 0..100));
     assert_eq!(requests_for(&origin, 0..100), 100);
@@ -147,7 +150,7 @@ fn thousand_queued_requests_get_their_responses_in_order() {
 #[test]
 fn package_that_is_queued_twice_is_fetched_once() {
     let (origin, node) = pair();
-    put(&origin, 0..2, &Trouble::Mute);
+    put(&origin, 0..2, &Misbehaviour::NoResponse);
     let mut connection = send(&node.address(), &gets(&origin, 0..2).repeat(2));
     node.wait_for(|| requests_for(&origin, 0..2) == 2);
     origin.release();
@@ -159,7 +162,10 @@ fn package_that_is_queued_twice_is_fetched_once() {
 fn packages_that_cannot_be_cached_are_fetched_once() {
     let (origin, node) = pair();
     for number in 0..12 {
-        origin.put(&path(number), Page::new(body(number)).saying("Cache-Control: no-store").with(Trouble::Mute));
+        origin.put(
+            &path(number),
+            Page::new(body(number)).with_header("Cache-Control: no-store").with_misbehaviour(Misbehaviour::NoResponse),
+        );
     }
     expect_read_ahead(&origin, &node, &mut send(&node.address(), &gets(&origin, 0..12)));
 }
@@ -167,7 +173,7 @@ fn packages_that_cannot_be_cached_are_fetched_once() {
 #[test]
 fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
     let (origin, node) = pair();
-    put(&origin, 0..4, &Trouble::Mute);
+    put(&origin, 0..4, &Misbehaviour::NoResponse);
     origin.put("/form", Page::new(b"form".to_vec()));
     let (form, host, upload) = (origin.url("/form"), origin.address(), gets(&origin, 3..4));
     let page = format!("GET {form} HTTP/1.1\r\nHost: {host}\r\n\r\n");
@@ -175,29 +181,29 @@ fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
     let requests = [gets(&origin, 0..1), page, gets(&origin, 1..2), post, gets(&origin, 2..3)];
     let mut connection = send(&node.address(), &requests.concat());
     node.wait_for(|| requests_for(&origin, 0..2) == 2);
-    assert!(origin.seen("/form").is_empty() && requests_for(&origin, 2..4) == 0);
+    assert!(origin.requests("/form").is_empty() && requests_for(&origin, 2..4) == 0);
     origin.release();
     expect_packages(&mut connection, 0..1);
-    assert_eq!(connection.answer(false).unwrap().body, b"form");
+    assert_eq!(connection.read_response(false).unwrap().body, b"form");
     expect_packages(&mut connection, 1..2);
-    assert_eq!(connection.answer(false).unwrap().status, 201);
+    assert_eq!(connection.read_response(false).unwrap().status, 201);
     expect_packages(&mut connection, 2..3);
-    assert_eq!(origin.seen("/form")[1].body, upload.as_bytes());
+    assert_eq!(origin.requests("/form")[1].body, upload.as_bytes());
     assert_eq!(requests_for(&origin, 3..4), 0);
 }
 
 #[test]
 fn failures_and_redirects_in_a_queue_affect_only_their_own_requests() {
     let (origin, node) = pair();
-    put(&origin, 0..8, &Trouble::None);
+    put(&origin, 0..8, &Misbehaviour::None);
     origin.remove(&path(1));
-    put(&origin, 2..3, &Trouble::Status(500));
-    put(&origin, 3..4, &Trouble::MovedTo(origin.url("/moved")));
+    put(&origin, 2..3, &Misbehaviour::Status(500));
+    put(&origin, 3..4, &Misbehaviour::MovedTo(origin.url("/moved")));
     origin.put("/moved", Page::new(body(3)));
     let mut connection = send(&node.address(), &gets(&origin, 0..8));
     expect_packages(&mut connection, 0..1);
-    assert_eq!(connection.answer(false).unwrap().status, 404);
-    assert!(connection.answer(false).unwrap().status >= 500);
+    assert_eq!(connection.read_response(false).unwrap().status, 404);
+    assert!(connection.read_response(false).unwrap().status >= 500);
     expect_packages(&mut connection, 3..8);
     assert_eq!(requests_for(&origin, 1..2), 1);
     assert_eq!(access_log(&node, 8).lines().count(), 8);
@@ -208,7 +214,7 @@ fn mirror_that_accepts_few_connections_serves_the_whole_queue() {
     for connections in [1, 3] {
         let (origin, node) = pair();
         origin.limit_connections(connections);
-        put(&origin, 0..40, &Trouble::Mute);
+        put(&origin, 0..40, &Misbehaviour::NoResponse);
         let mut connection = send(&node.address(), &gets(&origin, 0..40));
         node.wait_for(|| origin.refused() >= AT_FIRST - connections);
         origin.release();
@@ -220,8 +226,8 @@ fn mirror_that_accepts_few_connections_serves_the_whole_queue() {
 #[test]
 fn long_queues_do_not_starve_another_client() {
     let (origin, node) = pair();
-    put(&origin, 0..500, &Trouble::Mute);
-    put(&origin, 500..501, &Trouble::None);
+    put(&origin, 0..500, &Misbehaviour::NoResponse);
+    put(&origin, 500..501, &Misbehaviour::None);
     let _stuck: Vec<_> = (0..5).map(|at| send(&node.address(), &gets(&origin, at * 100..at * 100 + 100))).collect();
     node.wait_for(|| requests_for(&origin, 0..500) >= 20);
     expect_packages(&mut send(&node.address(), &gets(&origin, 500..501)), 500..501);
@@ -231,7 +237,7 @@ fn long_queues_do_not_starve_another_client() {
 #[test]
 fn disconnect_drops_the_queued_requests_that_have_not_started() {
     let (origin, node) = pair();
-    put(&origin, 0..30, &Trouble::Mute);
+    put(&origin, 0..30, &Misbehaviour::NoResponse);
     let connection = send(&node.address(), &gets(&origin, 0..30));
     node.wait_for(|| requests_for(&origin, 0..AT_FIRST) == AT_FIRST);
     drop(connection);

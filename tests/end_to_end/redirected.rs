@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, Connection, request_over};
+use imirror_tests::http::{Connection, Response, request_over};
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
@@ -76,7 +76,7 @@ impl Site {
     }
 
     /// Sends a client request to port 80 of `host`.
-    fn get(&self, host: &str, path: &str) -> Answer {
+    fn get(&self, host: &str, path: &str) -> Response {
         get(self.lan.host(0), &format!("{host}:80"), host, path)
     }
 
@@ -90,15 +90,15 @@ impl Site {
             ("/elsewhere/pool/a_1_all.deb", "the repository's"),
         ] {
             self.origin.put(path, Page::new(text.into()));
-            let answer = self.get("192.0.2.80", path);
-            assert_eq!((answer.status, String::from_utf8_lossy(&answer.body).as_ref()), (200, text), "{path}");
+            let response = self.get("192.0.2.80", path);
+            assert_eq!((response.status, String::from_utf8_lossy(&response.body).as_ref()), (200, text), "{path}");
         }
         let tree = TempDir::new().unwrap();
         let package = std::fs::read(deb_repository(tree.path())).unwrap();
         self.origin.put_tree(&tree.path().join("repo"));
         for _ in 0..2 {
-            let folder = TempDir::new().unwrap();
-            let install = || apt_get("http://192.0.2.80", "DIRECT", folder.path());
+            let dir = TempDir::new().unwrap();
+            let install = || apt_get("http://192.0.2.80", "DIRECT", dir.path());
             assert!(self.lan.host(0).within(install) == package);
         }
         assert_eq!(self.origin.sent("imirror-hello_1.0_all.deb"), package.len(), "once over the uplink");
@@ -113,7 +113,7 @@ impl Site {
     }
 }
 
-fn get(from: &Host, address: &str, host: &str, path: &str) -> Answer {
+fn get(from: &Host, address: &str, host: &str, path: &str) -> Response {
     let stream = from.connect(address.parse().unwrap()).unwrap();
     request_over(Connection::over(stream), "GET", path, host, &[])
 }
@@ -123,7 +123,7 @@ fn traffic_redirected_by_a_router_is_served() {
     let site = Site::behind(&router());
     site.serves_packages_and_forwards_the_rest();
     site.serves_its_own();
-    assert_eq!(site.origin.seen("/-/health").len(), 1, "a host is asked once whether it is a node");
+    assert_eq!(site.origin.requests("/-/health").len(), 1, "a host is asked once whether it is a node");
 
     // Cached files are served even if the server is down and cannot be probed.
     let mut site = site;
@@ -139,9 +139,9 @@ fn traffic_intercepted_by_a_gateway_node_is_served() {
     site.serves_packages_and_forwards_the_rest();
     site.serves_its_own();
     assert_eq!(site.get("[2001:db8::80]", "/index.html").body, b"a page");
-    assert!(site.origin.seen("/-/health").is_empty(), "the kernel knows whom they have asked");
-    let answer = site.get("192.0.2.80", "/");
-    assert!(answer.field("via").is_some_and(|via| via.contains("lab1 (imirror)")));
+    assert!(site.origin.requests("/-/health").is_empty(), "the kernel knows whom they have asked");
+    let response = site.get("192.0.2.80", "/");
+    assert!(response.header("via").is_some_and(|via| via.contains("lab1 (imirror)")));
     // A forged `Host` header must not reach services on the node's loopback interface.
     let refused = get(site.lan.host(0), "192.0.2.80:80", "127.0.0.1", "/a.deb");
     assert_eq!(refused.status, 403, "{}", String::from_utf8_lossy(&refused.body));

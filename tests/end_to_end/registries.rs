@@ -5,10 +5,10 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use imirror_tests::http::{Answer, Connection};
-use imirror_tests::netns::on_loopback_alone;
+use imirror_tests::http::{Connection, Response};
+use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, flip_byte, free_port};
-use imirror_tests::registry::{Registry, Trouble};
+use imirror_tests::registry::{Misbehaviour, Registry};
 use imirror_tests::tls::Authority;
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
@@ -17,20 +17,20 @@ use crate::disk::holder_and_full_node;
 use crate::site::{alive, member};
 
 /// A certificate authority for test registries, and the directory from which the node reads its certificate.
-struct World {
+struct Fixture {
     authority: Authority,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        let (authority, folder) = (Authority::default(), TempDir::new().unwrap());
-        std::fs::write(folder.path().join("ca.pem"), authority.pem()).unwrap();
-        Self { authority, folder }
+        let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
+        std::fs::write(dir.path().join("ca.pem"), authority.pem()).unwrap();
+        Self { authority, dir }
     }
 
     fn trusting(&self, node: Node) -> Node {
-        node.with_variable("SSL_CERT_FILE", self.folder.path().join("ca.pem").to_str().unwrap())
+        node.with_variable("SSL_CERT_FILE", self.dir.path().join("ca.pem").to_str().unwrap())
     }
 
     fn node(&self, registries: &[&Registry]) -> Node {
@@ -42,24 +42,24 @@ impl World {
 }
 
 /// Sends a request with the registry name in the path, as podman does.
-fn get(node: &Node, registry: &Registry, rest: &str) -> Answer {
-    node.ask("GET", &format!("/v2/{}/{rest}", registry.name()), &node.address(), &[])
+fn get(node: &Node, registry: &Registry, rest: &str) -> Response {
+    node.request("GET", &format!("/v2/{}/{rest}", registry.name()), &node.address(), &[])
 }
 
-fn reason(answer: &Answer) -> String {
-    let text: serde_json::Value = serde_json::from_slice(&answer.body).expect("an error in the form of registries");
+fn reason(response: &Response) -> String {
+    let text: serde_json::Value = serde_json::from_slice(&response.body).expect("an error in the form of registries");
     text["errors"][0]["message"].as_str().unwrap().to_owned()
 }
 
 #[test]
 fn same_digest_is_one_object_everywhere() {
-    let world = World::new();
+    let world = Fixture::new();
     let (one, other) = (Registry::start(&world.authority), Registry::start(&world.authority));
     let layer = content(1, 1_000_000);
     let [manifest, digest] = one.push("lab/a:1", layer.clone());
     other.push("team/b:2", layer.clone());
     let node = world.node(&[&one, &other]);
-    let ask = |method, path: &str| node.ask(method, path, &node.address(), &[]);
+    let ask = |method, path: &str| node.request(method, path, &node.address(), &[]);
     assert_eq!((ask("GET", "/v2/").status, ask("GET", "/v2/").body), (200, b"{}".to_vec()));
 
     let got = get(&node, &one, &format!("lab/a/blobs/{digest}"));
@@ -67,35 +67,35 @@ fn same_digest_is_one_object_everywhere() {
     // containerd and Docker name the registry in the query string.
     let name = other.name().replace(':', "%3A");
     let got = ask("GET", &format!("/v2/team/b/blobs/{digest}?ns={name}"));
-    assert!(got.body == layer && got.field("docker-content-digest") == Some(&digest));
+    assert!(got.body == layer && got.header("docker-content-digest") == Some(&digest));
     let head = ask("HEAD", &format!("/v2/team/b/blobs/{digest}?ns={name}"));
-    assert_eq!((head.status, head.field("content-length")), (200, Some("1000000")));
+    assert_eq!((head.status, head.header("content-length")), (200, Some("1000000")));
     assert_eq!((one.sent(&digest), other.sent(&digest)), (layer.len(), 0));
 
     // The token is sent to the registry but not to the redirect target.
-    let [.., asked, sent] = &one.seen("GET", &digest)[..] else { panic!("one way to the blob") };
-    assert!(asked.fields.contains_key("authorization") && !sent.fields.contains_key("authorization"));
+    let [.., asked, sent] = &one.requests("GET", &digest)[..] else { panic!("one way to the blob") };
+    assert!(asked.headers.contains_key("authorization") && !sent.headers.contains_key("authorization"));
 
     for tag in ["1", &manifest] {
         let got = get(&node, &one, &format!("lab/a/manifests/{tag}"));
-        assert_eq!((got.status, got.field("docker-content-digest")), (200, Some(&*manifest)));
-        assert_eq!(got.field("content-type"), Some("application/vnd.oci.image.manifest.v1+json"));
+        assert_eq!((got.status, got.header("docker-content-digest")), (200, Some(&*manifest)));
+        assert_eq!(got.header("content-type"), Some("application/vnd.oci.image.manifest.v1+json"));
         assert_eq!(format!("sha256:{}", sha256(&got.body)), manifest);
         let path = format!("/v2/{}/lab/a/manifests/{tag}", one.name());
         let head = ask("HEAD", &path);
         let length = Some(got.body.len().to_string());
-        assert_eq!((head.status, head.field("content-length").map(str::to_owned)), (200, length));
+        assert_eq!((head.status, head.header("content-length").map(str::to_owned)), (200, length));
         assert_eq!(ask("POST", &path).status, 405);
     }
-    assert_eq!(one.seen("GET", "/manifests/").len(), 1, "a tag is looked up by HEAD");
-    assert_eq!(one.seen("GET", "/token").len(), 1, "a token is kept");
+    assert_eq!(one.requests("GET", "/manifests/").len(), 1, "a tag is looked up by HEAD");
+    assert_eq!(one.requests("GET", "/token").len(), 1, "a token is kept");
 
     // Private images are not cached. A client with an account pulls them directly from the registry.
     let [manifest, digest] = one.push("lab/secret:1", content(2, 1000));
-    one.close("lab/secret");
+    one.make_private("lab/secret");
     for rest in ["manifests/1", &format!("manifests/{manifest}"), &format!("blobs/{digest}")] {
         let refused = get(&node, &one, &format!("lab/secret/{rest}"));
-        assert_eq!((refused.status, refused.field("www-authenticate")), (404, None), "{rest}");
+        assert_eq!((refused.status, refused.header("www-authenticate")), (404, None), "{rest}");
         assert!(reason(&refused).contains("requires an account"), "{}", reason(&refused));
     }
     assert_eq!(get(&node, &one, "lab/nothing/manifests/1").status, 404);
@@ -103,12 +103,12 @@ fn same_digest_is_one_object_everywhere() {
 
 #[test]
 fn tag_resolves_to_its_current_or_last_known_digest() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let mut node = world.node(&[&registry]);
     let digest_of = |node: &Node, tag: &str| {
         let got = get(node, &registry, &format!("lab/a/manifests/{tag}"));
-        got.field("docker-content-digest").map(str::to_owned).ok_or(got.status)
+        got.header("docker-content-digest").map(str::to_owned).ok_or(got.status)
     };
     for seed in 0..2 {
         let [manifest, _] = registry.push("lab/a:latest", content(seed, 1000));
@@ -125,11 +125,11 @@ fn tag_resolves_to_its_current_or_last_known_digest() {
 
 #[test]
 fn interrupted_layer_resumes_from_another_address() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let layer = content(1, 3_000_000);
     let [_, digest] = registry.push("lab/a:1", layer.clone());
-    registry.trouble("?signature=", Trouble::CutAt(1_000_000), 1);
+    registry.misbehave("?signature=", Misbehaviour::CutAt(1_000_000), 1);
     let node = world.node(&[&registry]);
     let got = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
     assert!(got.body == layer && got.complete);
@@ -138,7 +138,7 @@ fn interrupted_layer_resumes_from_another_address() {
 
 #[test]
 fn content_that_does_not_match_its_digest_is_never_served() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let [manifest, digest] = registry.push("lab/a:1", content(1, 50_000));
     let node = world.node(&[&registry]);
@@ -146,30 +146,30 @@ fn content_that_does_not_match_its_digest_is_never_served() {
     let [manifest, blob] = [format!("lab/a/manifests/{manifest}"), format!("lab/a/blobs/{digest}")];
     for wrong in [page, content(2, 50_000), vec![0]] {
         for path in ["lab/a/manifests/1", &manifest] {
-            registry.trouble("/manifests/", Trouble::Instead(wrong.clone()), 1);
+            registry.misbehave("/manifests/", Misbehaviour::Instead(wrong.clone()), 1);
             assert_eq!(get(&node, &registry, path).status, 404);
         }
-        registry.trouble("?signature=", Trouble::Instead(wrong.clone()), 1);
+        registry.misbehave("?signature=", Misbehaviour::Instead(wrong.clone()), 1);
         let got = get(&node, &registry, &blob);
         assert!(got.status != 200 || got.body.is_empty() && !got.complete, "{} bytes", got.body.len());
     }
     // Each repository needs a token of its own.
-    for (name, trouble, path) in [
-        ("lab/b", Trouble::Status(401, "WWW-Authenticate: Bearer"), "/manifests/"),
-        ("lab/c", Trouble::Status(500, "X: y"), "/token"),
-        ("lab/d", Trouble::Status(200, "Content-Type: text/html"), "/token"),
+    for (name, failure, path) in [
+        ("lab/b", Misbehaviour::Status(401, "WWW-Authenticate: Bearer"), "/manifests/"),
+        ("lab/c", Misbehaviour::Status(500, "X: y"), "/token"),
+        ("lab/d", Misbehaviour::Status(200, "Content-Type: text/html"), "/token"),
     ] {
         registry.push(&format!("{name}:1"), content(3, 10));
-        registry.trouble(path, trouble, 1);
-        let answers = [(); 2].map(|()| get(&node, &registry, &format!("{name}/manifests/1")).status);
-        assert_eq!(answers, [404, 200], "{name}");
+        registry.misbehave(path, failure, 1);
+        let responses = [(); 2].map(|()| get(&node, &registry, &format!("{name}/manifests/1")).status);
+        assert_eq!(responses, [404, 200], "{name}");
     }
     assert_eq!((get(&node, &registry, &manifest).status, get(&node, &registry, &blob).body), (200, content(1, 50_000)));
 }
 
 #[test]
 fn rate_limited_registry_is_paused_for_the_whole_site() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let addresses: Vec<SocketAddr> = (0..2).map(|_| free_port()).collect();
     let nodes: Vec<Node> = (0..2)
@@ -183,7 +183,7 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
     let [known, _] = registry.push("lab/known:1", content(1, 1000));
     registry.push("lab/unknown:1", content(2, 1000));
     assert_eq!(get(&nodes[0], &registry, "lab/known/manifests/1").status, 200);
-    registry.trouble("/manifests/", Trouble::Status(429, "Retry-After: 3600"), 1);
+    registry.misbehave("/manifests/", Misbehaviour::Status(429, "Retry-After: 3600"), 1);
     let refused = get(&nodes[0], &registry, "lab/unknown/manifests/1");
     assert!(refused.status == 404 && reason(&refused).contains("429"), "{}", reason(&refused));
 
@@ -191,16 +191,16 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
     nodes[1].wait_for(|| String::from_utf8_lossy(&hears()).contains("429"));
     // A node announces the latest manifest of a tag to its peers after a short delay.
     nodes[1].wait_for(|| get(&nodes[1], &registry, "lab/known/manifests/1").status == 200);
-    let asked = || registry.seen("", "/manifests/").len();
-    let so_far = asked();
+    let asked = || registry.requests("", "/manifests/").len();
+    let progress = asked();
     for node in [&nodes[1], &nodes[0]] {
         assert_eq!(get(node, &registry, "lab/unknown/manifests/1").status, 404);
         let last = get(node, &registry, "lab/known/manifests/1");
-        assert_eq!(last.field("docker-content-digest"), Some(&*known), "what the site has is there");
+        assert_eq!(last.header("docker-content-digest"), Some(&*known), "what the site has is there");
     }
-    assert_eq!(asked(), so_far, "nobody asks again");
+    assert_eq!(asked(), progress, "nobody asks again");
     for node in &nodes {
-        let health = node.ask("GET", "/-/api/health", &node.address(), &[]).body;
+        let health = node.request("GET", "/-/api/health", &node.address(), &[]).body;
         let health = String::from_utf8_lossy(&health);
         assert!(health.contains("responded with 429"), "{health}");
     }
@@ -208,14 +208,14 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
 
 #[test]
 fn content_that_does_not_fit_passes_through_whole() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let layer = content(1, 9_000_000);
     let [_, digest] = registry.push("lab/a:1", layer.clone());
     let node = Node::new(free_port(), &registry.addresses(), "").with_variable("IMIRROR_CACHE_SIZE", "4MiB");
     let mut node = world.trusting(node);
     node.run();
-    registry.trouble("?signature=", Trouble::CutAt(5_000_000), 1);
+    registry.misbehave("?signature=", Misbehaviour::CutAt(5_000_000), 1);
     let got = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
     assert!(got.complete && got.body == layer, "{} bytes", got.body.len());
     assert!(node.objects().is_empty());
@@ -223,7 +223,7 @@ fn content_that_does_not_fit_passes_through_whole() {
 
 #[test]
 fn damaged_manifest_is_downloaded_again_in_the_same_request() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let manifest = content(1, 50_000);
     let digest = registry.store(manifest.clone());
@@ -243,7 +243,7 @@ fn damaged_manifest_is_downloaded_again_in_the_same_request() {
 
 #[test]
 fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let [manifest, _] = registry.push("lab/a:1", content(1, 1000));
     let [holder, full] = holder_and_full_node(&registry.addresses(), |node| world.trusting(node));
@@ -259,7 +259,7 @@ fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
 
 #[test]
 fn oversized_manifest_is_refused_without_a_download() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let digest = registry.store(vec![b' '; 4 * 1024 * 1024 + 1]);
     let node = world.node(&[&registry]);
@@ -270,7 +270,7 @@ fn oversized_manifest_is_refused_without_a_download() {
 
 #[test]
 fn purged_tag_is_not_served_while_the_registry_is_down() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     registry.push("lab/a:1", content(1, 1000));
     let node = world.node(&[&registry]);
@@ -284,13 +284,13 @@ fn purged_tag_is_not_served_while_the_registry_is_down() {
 
 #[test]
 fn single_429_without_a_time_is_retried_and_starts_no_pause() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let [_, digest] = registry.push("lab/a:1", content(1, 1000));
     registry.push("lab/b:1", content(2, 1000));
     let node = world.node(&[&registry]);
-    registry.trouble("/manifests/", Trouble::Status(429, "X: y"), 1);
-    registry.trouble("/blobs/", Trouble::Status(429, "Retry-After: 1.5ms"), 1);
+    registry.misbehave("/manifests/", Misbehaviour::Status(429, "X: y"), 1);
+    registry.misbehave("/blobs/", Misbehaviour::Status(429, "Retry-After: 1.5ms"), 1);
     for path in ["lab/a/manifests/1", "lab/b/manifests/1", &format!("lab/a/blobs/{digest}")] {
         assert_eq!(get(&node, &registry, path).status, 200, "{path}");
     }
@@ -298,32 +298,32 @@ fn single_429_without_a_time_is_retried_and_starts_no_pause() {
 
 #[test]
 fn longer_429_for_a_layer_is_passed_on() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let [_, digest] = registry.push("lab/a:1", content(1, 1000));
     let node = world.node(&[&registry]);
     let path = format!("lab/a/blobs/{digest}");
-    registry.trouble("/blobs/", Trouble::Status(429, "Retry-After: 5"), 1);
+    registry.misbehave("/blobs/", Misbehaviour::Status(429, "Retry-After: 5"), 1);
     let limited = get(&node, &registry, &path);
-    assert_eq!((limited.status, limited.field("retry-after")), (429, Some("5")));
+    assert_eq!((limited.status, limited.header("retry-after")), (429, Some("5")));
     assert_eq!(get(&node, &registry, &path).body, content(1, 1000));
 }
 
 #[test]
 fn paged_tag_list_is_complete_when_its_links_are_followed() {
-    let world = World::new();
+    let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     for tag in ["a", "b", "c"] {
         registry.push(&format!("first.last/a:{tag}"), content(1, 10));
     }
     let node = world.node(&[&registry]);
-    let tags = |page: &Answer| serde_json::from_slice::<serde_json::Value>(&page.body).unwrap()["tags"].to_string();
+    let tags = |page: &Response| serde_json::from_slice::<serde_json::Value>(&page.body).unwrap()["tags"].to_string();
     let first = get(&node, &registry, "first.last/a/tags/list?n=2");
     assert_eq!(tags(&first), r#"["a","b"]"#);
-    let next = first.field("link").unwrap().split(['<', '>']).nth(1).unwrap();
+    let next = first.header("link").unwrap().split(['<', '>']).nth(1).unwrap();
     assert!(next.contains(registry.name()), "{next}");
-    let second = node.ask("GET", next, &node.address(), &[]);
-    assert_eq!((&*tags(&second), second.field("link")), (r#"["c"]"#, None));
+    let second = node.request("GET", next, &node.address(), &[]);
+    assert_eq!((&*tags(&second), second.header("link")), (r#"["c"]"#, None));
 }
 
 /// podman tries TLS before it tries plain HTTP.
@@ -337,9 +337,9 @@ fn tls_handshake_on_the_plain_port_is_refused_at_once() {
 
 /// Returns an image layer: an archive that contains one file.
 fn archive(data: &[u8]) -> Vec<u8> {
-    let folder = TempDir::new().unwrap();
-    std::fs::write(folder.path().join("data"), data).unwrap();
-    let packed = Command::new("tar").args(["--format=ustar", "-c", "-C"]).arg(folder.path()).arg("data").output();
+    let dir = TempDir::new().unwrap();
+    std::fs::write(dir.path().join("data"), data).unwrap();
+    let packed = Command::new("tar").args(["--format=ustar", "-c", "-C"]).arg(dir.path()).arg("data").output();
     packed.expect("tar").stdout
 }
 
@@ -355,9 +355,9 @@ fn podman(storage: &Path, etc: &Path, image: &str) -> Output {
 
 #[test]
 fn podman_pulls_through_the_node_and_falls_back_to_upstream() {
-    on_loopback_alone(|| {
-        let world = World::new();
-        let etc = world.folder.path();
+    with_loopback_only(|| {
+        let world = Fixture::new();
+        let etc = world.dir.path();
         let hosts = etc.join("hosts");
         std::fs::write(&hosts, format!("127.0.0.1 localhost\n127.0.0.1 {REGISTRY}\n")).unwrap();
         let listen = |port| TcpListener::bind(("127.0.0.1", port)).unwrap();

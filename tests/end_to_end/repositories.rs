@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::http::{Answer, Connection, request};
+use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
@@ -50,12 +50,12 @@ pub(crate) fn publish(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
 /// Requests the metadata as `apt-get update` does.
 pub(crate) fn update(node: &Node, origin: &Origin) {
     for path in [RELEASE, LIST] {
-        let answer = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
-        assert_eq!(answer.status, 200, "{path}");
+        let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
+        assert_eq!(response.status, 200, "{path}");
     }
 }
 
-fn get(node: &Node, origin: &Origin, name: &str) -> Answer {
+fn get(node: &Node, origin: &Origin, name: &str) -> Response {
     node.get(&origin.url(&pool(name)))
 }
 
@@ -73,15 +73,15 @@ fn package_from_two_mirrors_is_fetched_once() {
     let by_two = get(&node, &two, "hello");
     assert!(by_two.body == body);
     assert!(
-        by_two.field("cache-status").is_some_and(|status| status.ends_with("; hit")),
+        by_two.header("cache-status").is_some_and(|status| status.ends_with("; hit")),
         "{:?}",
-        by_two.field("cache-status")
+        by_two.header("cache-status")
     );
     assert_eq!((one.sent(".deb"), two.sent(".deb")), (body.len(), 0));
     // A file that is listed in the metadata needs no revalidation.
-    assert_eq!(one.seen(&pool("hello")).len(), 1);
+    assert_eq!(one.requests(&pool("hello")).len(), 1);
     assert!(get(&node, &one, "hello").body == body);
-    assert_eq!(one.seen(&pool("hello")).len(), 1);
+    assert_eq!(one.requests(&pool("hello")).len(), 1);
 
     // The parsed metadata survives a restart.
     node.stop();
@@ -137,7 +137,7 @@ fn package_fetched_before_its_metadata_is_found_too() {
     assert!(get(&node, &one, "hello").body == body);
     update(&node, &one);
     assert!(get(&node, &one, "hello").body == body, "it has been compared");
-    assert_eq!(one.seen(&pool("hello")).len(), 1, "without asking upstream");
+    assert_eq!(one.requests(&pool("hello")).len(), 1, "without asking upstream");
     update(&node, &two);
     assert!(get(&node, &two, "hello").body == body);
     assert_eq!(two.sent(".deb"), 0);
@@ -184,8 +184,8 @@ fn package_from_newer_unrequested_metadata_is_served_correctly() {
     // The client obtained the new metadata without using the node.
     let (longer, other) = (content(3, 60_000), content(4, 50_000));
     publish(&origin, 2, &[("hello", &longer), ("other", &other)]);
-    let answer = get(&node, &origin, "hello");
-    assert_eq!((answer.status, answer.body == longer), (200, true));
+    let response = get(&node, &origin, "hello");
+    assert_eq!((response.status, response.body == longer), (200, true));
     assert!(get(&node, &origin, "other").body == other);
 
     // With equal lengths, a mismatch would show only at the last byte, so the node revalidates the top-level metadata
@@ -255,7 +255,7 @@ fn mutable_file_name_is_revalidated_on_every_request() {
         let body = content(day, 10_000);
         let page = Page::new(body.clone()).modified(&format!("{} GMT", date(u8::try_from(day).unwrap())));
         let page = if validators { page } else { page.without_validators() };
-        origin.put(path, page.saying("Cache-Control: public, max-age=31536000"));
+        origin.put(path, page.with_header("Cache-Control: public, max-age=31536000"));
         for _ in 0..2 {
             assert!(node.get(&origin.url(path)).body == body, "{day}");
         }
@@ -270,11 +270,11 @@ fn mutable_file_name_is_revalidated_on_every_request() {
 
 #[test]
 fn package_removed_upstream_is_served_while_an_index_lists_it() {
-    let (origin, folder) = (Origin::start(), TempDir::new().unwrap());
+    let (origin, dir) = (Origin::start(), TempDir::new().unwrap());
     let node = Node::start(&[origin.address()], "");
-    std::fs::write(folder.path().join("APKINDEX"), "P:b\nV:1.0-r0\nA:x86_64\nS:1000\n\n").unwrap();
-    let index = folder.path().join("APKINDEX.tar.gz");
-    run(Command::new("tar").arg("-C").arg(folder.path()).arg("-czf").arg(&index).arg("APKINDEX"));
+    std::fs::write(dir.path().join("APKINDEX"), "P:b\nV:1.0-r0\nA:x86_64\nS:1000\n\n").unwrap();
+    let index = dir.path().join("APKINDEX.tar.gz");
+    run(Command::new("tar").arg("-C").arg(dir.path()).arg("-czf").arg(&index).arg("APKINDEX"));
     let (index_path, package) = ("/v3/main/x86_64/APKINDEX.tar.gz", "/v3/main/x86_64/b-1.0-r0.apk");
     origin.put(index_path, Page::new(std::fs::read(&index).unwrap()));
     origin.put(package, Page::new(content(1, 1000)));
@@ -296,12 +296,12 @@ fn corrupt_mirror_is_detected_and_avoided() {
     let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", bad.url("/d"), good.url("/d"));
     let node = Node::start(&[bad.address(), good.address()], &more);
     update(&node, &bad);
-    let mut bent = small.clone();
-    bent[20_000] ^= 1;
-    bad.put(&pool("small"), Page::new(bent));
-    let mut bent = large.clone();
-    bent[1_000_000] ^= 1;
-    bad.put(&pool("large"), Page::new(bent));
+    let mut tampered = small.clone();
+    tampered[20_000] ^= 1;
+    bad.put(&pool("small"), Page::new(tampered));
+    let mut tampered = large.clone();
+    tampered[1_000_000] ^= 1;
+    bad.put(&pool("large"), Page::new(tampered));
 
     // Most of a large file is sent before its digest can be checked. The client sees a truncated response and retries.
     let first = get(&node, &bad, "large");
@@ -339,12 +339,12 @@ fn wrong_bytes_of_a_small_package_reach_no_client() {
     update(&node, &bad);
     // The second mirror is not configured as an alternative, but it serves the same package index.
     update(&node, &good);
-    let mut bent = small.clone();
-    bent[20_000] ^= 1;
-    bad.put(&pool("small"), Page::new(bent));
-    let answer = get(&node, &bad, "small");
-    assert_eq!((answer.status, answer.body == small), (200, true));
-    let health = node.ask("GET", "/-/api/health", &node.address(), &[]);
+    let mut tampered = small.clone();
+    tampered[20_000] ^= 1;
+    bad.put(&pool("small"), Page::new(tampered));
+    let response = get(&node, &bad, "small");
+    assert_eq!((response.status, response.body == small), (200, true));
+    let health = node.request("GET", "/-/api/health", &node.address(), &[]);
     assert!(String::from_utf8_lossy(&health.body).contains(bad.address()), "it is reported");
 }
 
@@ -360,8 +360,8 @@ fn listed_files_are_fetched_from_the_mirror_that_has_them() {
     update(&node, &lagging);
     assert_eq!(get(&node, &lagging, "hello").status, 404, "nobody else is known to have it");
     update(&node, &other);
-    let answer = get(&node, &lagging, "hello");
-    assert_eq!((answer.status, answer.body == body), (200, true));
+    let response = get(&node, &lagging, "hello");
+    assert_eq!((response.status, response.body == body), (200, true));
     // A mirror whose version has a different length is skipped before any of its bytes are served.
     let (one, two) = (content(2, 70_000), content(3, 70_001));
     publish(&lagging, 2, &[("hello", &one)]);
@@ -412,10 +412,10 @@ fn uncacheable_metadata_invalidates_earlier_expected_checksums() {
     publish(&origin, 1, &[("hello", &content(1, 100))]);
     update(&node, &origin);
     publish(&origin, 2, &[("hello", &content(2, 200))]);
-    origin.put(RELEASE, origin.page(RELEASE).saying("Cache-Control: no-store"));
+    origin.put(RELEASE, origin.page(RELEASE).with_header("Cache-Control: no-store"));
     for path in [RELEASE, LIST] {
-        let answer = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
-        assert!(answer.body == origin.page(path).body.to_vec(), "{path}");
+        let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
+        assert!(response.body == origin.page(path).body.to_vec(), "{path}");
     }
 }
 
@@ -442,8 +442,8 @@ fn by_two_mirrors(tree: &Path, package: &Path, suffix: &str, client: impl Fn(&No
     let node = Node::start(&[one.address(), two.address()], "");
     let wanted = std::fs::read(package).unwrap();
     for origin in [&one, &two] {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(client(&node, origin, folder.path()) == wanted);
+        let dir = tempfile::tempdir().unwrap();
+        assert!(client(&node, origin, dir.path()) == wanted);
     }
     assert_eq!((one.sent(suffix), two.sent(suffix)), (wanted.len(), 0), "two clients, one download");
 }
@@ -452,8 +452,8 @@ fn by_two_mirrors(tree: &Path, package: &Path, suffix: &str, client: impl Fn(&No
 fn apt_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
     let package = deb_repository(tree.path());
-    by_two_mirrors(&tree.path().join("repo"), &package, ".deb", |node, origin, folder| {
-        apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), folder)
+    by_two_mirrors(&tree.path().join("repo"), &package, ".deb", |node, origin, dir| {
+        apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), dir)
     });
 }
 
@@ -461,10 +461,10 @@ fn apt_with_two_mirrors_causes_one_download() {
 fn dnf_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
     let package = rpm_repository(tree.path());
-    by_two_mirrors(&tree.path().join("repo"), &package, ".rpm", |node, origin, folder| {
+    by_two_mirrors(&tree.path().join("repo"), &package, ".rpm", |node, origin, dir| {
         let lines = format!("baseurl=http://{}\nproxy=http://{}\n", origin.address(), node.address());
-        run(&mut dnf_install(&lines, folder));
-        dnf_has(folder)
+        run(&mut dnf_install(&lines, dir));
+        dnf_has(dir)
     });
 }
 
@@ -535,9 +535,9 @@ fn packages_above_their_repository_are_identified_by_its_index() {
     assert!(node.get(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")).body == body);
     // A lookup has no side effects, and reports the same caching time under both URLs.
     let lookup = |url: String| {
-        let said = node.command(&["lookup", &url, "--json"]).output().unwrap().stdout;
-        let said: serde_json::Value = serde_json::from_slice(&said).unwrap();
-        said["stored"]["stored_at"].as_str().expect("it is here").to_owned()
+        let output = node.command(&["lookup", &url, "--json"]).output().unwrap().stdout;
+        let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
+        output["stored"]["stored_at"].as_str().expect("it is here").to_owned()
     };
     let stored_at = lookup(one.url("/yum/pool/ab/a-1-1.x86_64.rpm"));
     assert!(lookup(two.url("/x/yum/pool/ab/a-1-1.x86_64.rpm")) <= stored_at);
@@ -568,8 +568,8 @@ fn package_cached_without_its_index_is_not_fetched_again() {
     // Different content with the same name and length is not a match.
     publish(&origin, 2, &[("hello", &changed), ("other", &other)]);
     update(&site[1], &origin);
-    let answer = get(&site[1], &origin, "hello");
-    assert!(answer.complete && answer.body == changed);
+    let response = get(&site[1], &origin, "hello");
+    assert!(response.complete && response.body == changed);
 }
 
 /// A pacman database is itself the package index, so a client requests packages immediately after receiving it.
@@ -577,10 +577,10 @@ fn package_cached_without_its_index_is_not_fetched_again() {
 fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
     let (one, two) = (Origin::start(), Origin::start());
     let node = Node::start(&[one.address(), two.address()], "");
-    let folder = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
     for number in 0..12 {
         let (body, file) = (content(number, 20_000), format!("a-{number}-1-x86_64.pkg.tar.zst"));
-        let entry = folder.path().join(format!("a-{number}-1"));
+        let entry = dir.path().join(format!("a-{number}-1"));
         std::fs::create_dir(&entry).unwrap();
         let desc = format!(
             "%FILENAME%\n{file}\n\n%NAME%\na\n\n%VERSION%\n{number}-1\n\n%ARCH%\nx86_64\n\n%CSIZE%\n{}\n\n%SHA256SUM%\n{}\n\n",
@@ -588,9 +588,9 @@ fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
             sha256(&body)
         );
         std::fs::write(entry.join("desc"), desc).unwrap();
-        let database = folder.path().join("lab.db");
+        let database = dir.path().join("lab.db");
         let mut tar = Command::new("tar");
-        run(tar.arg("-C").arg(folder.path()).arg("-czf").arg(&database).arg(entry.file_name().unwrap()));
+        run(tar.arg("-C").arg(dir.path()).arg("-czf").arg(&database).arg(entry.file_name().unwrap()));
         let (root, package) = (format!("/{number}/lab.db"), format!("/{number}/{file}"));
         for origin in [&one, &two] {
             origin.put(&root, Page::new(std::fs::read(&database).unwrap()));
@@ -598,7 +598,7 @@ fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
         }
         let get = |connection: &mut Connection, origin: &Origin, path: &str| {
             connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(path), origin.address()));
-            connection.answer(false).unwrap().body
+            connection.read_response(false).unwrap().body
         };
         for origin in [&one, &two] {
             let mut connection = Connection::open(&node.address());
@@ -624,14 +624,14 @@ fn wrong_package_index_does_not_corrupt_the_cache() {
     let mut connection = Connection::open(&node.address());
     for path in [RELEASE.replace("stable", "broken"), LIST.replace("stable", "broken"), pool("hello")] {
         connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
-        let answer = connection.answer(false).unwrap();
+        let response = connection.read_response(false).unwrap();
         assert!(
-            answer.complete && answer.body == *origin.page(&path).body,
+            response.complete && response.body == *origin.page(&path).body,
             "{path}: what a client gets without the node"
         );
     }
-    let answer = get(&node, &origin, "hello");
-    assert!(answer.complete && answer.body == right);
+    let response = get(&node, &origin, "hello");
+    assert!(response.complete && response.body == right);
 }
 
 #[test]
@@ -646,9 +646,9 @@ fn generated_metalink_names_the_current_metadata() {
     let names =
         |root: &[u8]| String::from_utf8(list()).unwrap().contains(&format!("<hash type=\"sha256\">{}", sha256(root)));
     assert!(names(&std::fs::read(&root).unwrap()));
-    let folder = TempDir::new().unwrap();
-    run(&mut dnf_install(&format!("metalink=http://{}/-/metalink/lab", node.address()), folder.path()));
-    assert!(dnf_has(folder.path()) == package);
+    let dir = TempDir::new().unwrap();
+    run(&mut dnf_install(&format!("metalink=http://{}/-/metalink/lab", node.address()), dir.path()));
+    assert!(dnf_has(dir.path()) == package);
     // If the mirror is down, the metalink is not delayed for long and describes the cached metadata.
     origin.set_down(true);
     assert!(names(&std::fs::read(&root).unwrap()));

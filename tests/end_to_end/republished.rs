@@ -19,7 +19,7 @@ const LONG: Duration = Duration::from_secs(60);
 const GENERATIONS: usize = 5;
 
 /// The interval between generations.
-const EVERY: Duration = Duration::from_millis(1500);
+const INTERVAL: Duration = Duration::from_millis(1500);
 
 /// A generation's packages are deleted after this many newer generations, once all clients have moved on.
 const KEPT: u64 = 6;
@@ -45,8 +45,8 @@ struct Generation {
     roots: Vec<(String, Vec<u8>)>,
 }
 
-fn packages(generation: u64, form: &str, folder: &str) -> Vec<(String, Vec<u8>)> {
-    let one = |name: &&str| (format!("{folder}/{}", file(name, generation, form)), body(name, generation));
+fn packages(generation: u64, form: &str, dir: &str) -> Vec<(String, Vec<u8>)> {
+    let one = |name: &&str| (format!("{dir}/{}", file(name, generation, form)), body(name, generation));
     NAMES.iter().map(one).collect()
 }
 
@@ -194,7 +194,7 @@ fn publish(
     is_over: &AtomicBool,
     clients: &[Progress],
 ) {
-    let folder = if form == "deb" { "/d/pool" } else { "/r/Packages" };
+    let dir = if form == "deb" { "/d/pool" } else { "/r/Packages" };
     let mut lagging: Option<(Generation, u64)> = None;
     let mut oldest = 1;
     for number in 2.. {
@@ -202,7 +202,7 @@ fn publish(
             return;
         }
         let generation = make(number, key);
-        let pause = || std::thread::sleep(EVERY / 4);
+        let pause = || std::thread::sleep(INTERVAL / 4);
         put(&origins[0], &generation.packages, number);
         // The top-level metadata and the indexes are briefly inconsistent. Alternate which is updated first.
         let (first, second) = match number % 2 {
@@ -225,7 +225,7 @@ fn publish(
         let needed = clients.iter().map(|client| client.latest.load(Ordering::SeqCst)).min().unwrap();
         while oldest < needed && oldest + KEPT <= number {
             for origin in origins {
-                NAMES.iter().for_each(|name| origin.remove(&format!("{folder}/{}", file(name, oldest, form))));
+                NAMES.iter().for_each(|name| origin.remove(&format!("{dir}/{}", file(name, oldest, form))));
             }
             oldest += 1;
         }
@@ -255,9 +255,9 @@ fn client(is_over: &AtomicBool, progress: &Progress, once: impl Fn() -> Vec<(Str
     got
 }
 
-fn taken(folder: &Path) -> Vec<(String, Vec<u8>)> {
+fn taken(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let files: Vec<PathBuf> =
-        super::clients::find(folder, ".deb").into_iter().chain(super::clients::find(folder, ".rpm")).collect();
+        super::clients::find(dir, ".deb").into_iter().chain(super::clients::find(dir, ".rpm")).collect();
     let read = |path: &PathBuf| {
         let bytes = std::fs::read(path).unwrap();
         std::fs::remove_file(path).unwrap();
@@ -291,8 +291,8 @@ fn hammer(
             .map(|((node, mirror), progress)| {
                 let (node, once) = (site[node].address(), &once);
                 scope.spawn(move || {
-                    let folder = TempDir::new().unwrap();
-                    client(is_over, progress, || once(&node, &origins[mirror], folder.path(), key))
+                    let dir = TempDir::new().unwrap();
+                    client(is_over, progress, || once(&node, &origins[mirror], dir.path(), key))
                 })
             })
             .collect();
@@ -313,21 +313,21 @@ fn hammer(
 
 #[test]
 fn apt_never_fails_while_a_repository_is_republished() {
-    hammer("deb", deb, |node, origin, folder, key| {
+    hammer("deb", deb, |node, origin, dir, key| {
         let sources =
             format!("deb [arch=amd64 signed-by={}] {} stable main\n", key.public().display(), origin.url("/d"));
         let proxy = format!("http://{node}");
-        run(apt_command(&sources, &proxy, folder).arg("update").args(["-o", "APT::Update::Error-Mode=any"]));
-        run(apt_command(&sources, &proxy, folder).arg("download").args(NAMES));
-        taken(folder)
+        run(apt_command(&sources, &proxy, dir).arg("update").args(["-o", "APT::Update::Error-Mode=any"]));
+        run(apt_command(&sources, &proxy, dir).arg("download").args(NAMES));
+        taken(dir)
     });
 }
 
 #[test]
 fn dnf_never_fails_while_a_repository_is_republished() {
-    hammer("rpm", rpm, |node, origin, folder, _| {
+    hammer("rpm", rpm, |node, origin, dir, _| {
         let lines = format!("baseurl={}\nproxy=http://{node}\n", origin.url("/r"));
-        run(dnf_command(&lines, folder).args(["--refresh", "install", "--downloadonly"]).args(NAMES));
-        taken(&folder.join("cache"))
+        run(dnf_command(&lines, dir).args(["--refresh", "install", "--downloadonly"]).args(NAMES));
+        taken(&dir.join("cache"))
     });
 }

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use imirror_tests::content;
 use imirror_tests::http::{Connection, request};
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 const DEB: &str = "/pool/a_1.0_amd64.deb";
 
@@ -35,9 +35,9 @@ fn ten_pipelined_requests_are_answered_in_order_with_title_case_names() {
     let mut connection = Connection::open(&node.address());
     connection.send(&requests);
     for i in 0..10 {
-        let answer = connection.answer(false).unwrap();
-        assert_eq!((answer.status, answer.body), (200, content(i, 50_000 + 1000 * i as usize)));
-        assert!(answer.fields.iter().any(|(name, value)| name == "via" && value.contains("lab1 (imirror)")));
+        let response = connection.read_response(false).unwrap();
+        assert_eq!((response.status, response.body), (200, content(i, 50_000 + 1000 * i as usize)));
+        assert!(response.headers.iter().any(|(name, value)| name == "via" && value.contains("lab1 (imirror)")));
     }
     let mut raw = std::net::TcpStream::connect(node.address()).unwrap();
     let get = format!("GET {} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n", origin.url("/p0_1.deb"));
@@ -55,16 +55,16 @@ fn fast_path_response_matches_the_normal_response() {
     for (seed, length) in [(1, 1000), (2, 20_000), (3, 200_000)] {
         let path = format!("/p{length}_1.deb");
         let body = content(seed, length);
-        origin.put(&path, Page::new(body.clone()).saying("X-Seen-By: nobody"));
+        origin.put(&path, Page::new(body.clone()).with_header("X-Seen-By: nobody"));
         let target = format!("/{}{path}", origin.address());
-        let ask = |connection: &mut Connection, fields: &str| {
-            connection.send(&format!("GET {target} HTTP/1.1\r\nHost: {}\r\n{fields}\r\n", node.address()));
-            let mut answer = connection.answer(false).expect("an answer");
-            assert!(answer.status == 200 && answer.complete && answer.body == body);
+        let ask = |connection: &mut Connection, headers: &str| {
+            connection.send(&format!("GET {target} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n", node.address()));
+            let mut response = connection.read_response(false).expect("an answer");
+            assert!(response.status == 200 && response.complete && response.body == body);
             // These headers can differ between responses.
-            answer.fields.retain(|(name, _)| name != "date" && name != "age");
-            answer.fields.sort();
-            answer.fields
+            response.headers.retain(|(name, _)| name != "date" && name != "age");
+            response.headers.sort();
+            response.headers
         };
         let mut first = Connection::open(&node.address());
         ask(&mut first, "");
@@ -161,23 +161,23 @@ fn node_serves_its_own_endpoints_and_checks_the_host_name() {
     // A web page that uses DNS rebinding must not be able to read the status.
     let elsewhere = page("/-/api/status", "evil.example.org");
     assert_eq!(elsewhere.status, 307);
-    assert_eq!(elsewhere.field("location"), Some(format!("http://{address}/-/api/status").as_str()));
+    assert_eq!(elsewhere.header("location"), Some(format!("http://{address}/-/api/status").as_str()));
     assert_eq!(request(&address, "POST", "/-/api/purge?http://x/", &address, &[]).status, 404);
     // A request without `Host` cannot be checked for a foreign name. It is accepted only for HTTP/1.0, where the header
     // is optional.
     for (version, status) in [("1.1", 400), ("1.0", 200)] {
         let mut connection = Connection::open(&address);
         connection.send(&format!("GET /-/health HTTP/{version}\r\n\r\n"));
-        assert_eq!(connection.head().unwrap().0, status);
+        assert_eq!(connection.read_head().unwrap().0, status);
     }
 }
 
 #[test]
 fn unauthorised_client_gets_an_explanation() {
     let mut node = Node::start(&[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
-    let answer = node.get("http://example.org/a.deb");
-    let text = String::from_utf8(answer.body).unwrap();
-    assert_eq!(answer.status, 403);
+    let response = node.get("http://example.org/a.deb");
+    let text = String::from_utf8(response.body).unwrap();
+    assert_eq!(response.status, 403);
     assert!(text.contains("127.0.0.1") && text.contains("[clients] allow"), "{text}");
     node.stop();
     assert!(node.log().contains("will be refused. To serve them, add"), "{}", node.log());
@@ -200,7 +200,7 @@ fn all_upstream_requests_use_the_parent_proxy() {
     let path = "http://repo.example.org/a_1.deb";
     parent.put(path, Page::new(body.clone()));
     assert_eq!(node.get(path).body, body);
-    assert_eq!(parent.seen(path)[0].fields["proxy-authorization"], "Basic dXNlcjpzZWNyZXQ=");
+    assert_eq!(parent.requests(path)[0].headers["proxy-authorization"], "Basic dXNlcjpzZWNyZXQ=");
     assert!(!node.log().contains("secret"));
 }
 
@@ -218,9 +218,9 @@ fn node_follows_redirects_itself() {
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let _ = stream.read(&mut [0; 4096]);
-            let answer =
+            let response =
                 format!("HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-            let _ = stream.write_all(answer.as_bytes());
+            let _ = stream.write_all(response.as_bytes());
         }
     });
     let node2 = Node::start(&[&address, elsewhere.address()], "");
@@ -236,7 +236,7 @@ fn node_follows_redirects_itself() {
 fn interrupted_upstream_response_delivers_its_headers_and_first_bytes() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    origin.put("/page.html", Page::new(b"a beginning".to_vec()).with(Trouble::TooShort));
-    let answer = node.get(&origin.url("/page.html"));
-    assert_eq!((answer.status, answer.complete, &*answer.body), (200, false, &b"a beginning"[..]));
+    origin.put("/page.html", Page::new(b"a beginning".to_vec()).with_misbehaviour(Misbehaviour::TooShort));
+    let response = node.get(&origin.url("/page.html"));
+    assert_eq!((response.status, response.complete, &*response.body), (200, false, &b"a beginning"[..]));
 }

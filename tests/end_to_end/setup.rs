@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256;
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
@@ -41,7 +41,7 @@ impl System {
 /// A system with unconfigured package managers. All writes go to memory.
 pub(super) struct Machine {
     namespace: Namespace,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Machine {
@@ -51,14 +51,14 @@ impl Machine {
     }
 
     pub(super) fn of(system: System, files: &[(&str, String)]) -> Self {
-        let machine = Self { namespace: Namespace::new(), folder: TempDir::new().unwrap() };
+        let machine = Self { namespace: Namespace::new(), dir: TempDir::new().unwrap() };
         let mount = format!(
             "mount -t tmpfs tmpfs \"$1\"; cd \"$1\"; mkdir upper work all
             mount -t overlay overlay -o 'lowerdir={},upperdir=upper,workdir=work' all
             mount --rbind /dev all/dev; mount -t proc proc all/proc",
             system.root().display()
         );
-        machine.namespace.shell(&mount, machine.folder.path());
+        machine.namespace.shell(&mount, machine.dir.path());
         machine.sh(
             "rm -rf /etc/apt/* /etc/yum.repos.d /etc/dnf/vars /etc/zypp /etc/sysconfig/proxy /etc/pacman* /etc/apk /etc/profile.d /var/lib/apt/lists
              mkdir -p /etc/apt/apt.conf.d /etc/apt/preferences.d /etc/dnf /etc/zypp /etc/profile.d /var/lib/pacman/local /var/cache/pacman/pkg
@@ -76,12 +76,12 @@ impl Machine {
     /// Runs a shell script in the system and returns its output.
     pub(super) fn sh(&self, lines: &str) -> String {
         let mut command = self.namespace.command("chroot");
-        run(command.arg(self.folder.path().join("all")).args(["sh", "-ec", lines]))
+        run(command.arg(self.dir.path().join("all")).args(["sh", "-ec", lines]))
     }
 
     /// Translates a path in the system to one that the test process can open.
     pub(super) fn path(&self, path: &str) -> PathBuf {
-        self.namespace.path(&self.folder.path().join("all").join(path.trim_start_matches('/')))
+        self.namespace.path(&self.dir.path().join("all").join(path.trim_start_matches('/')))
     }
 
     /// Returns the names, permissions and contents of all files that setup can change.
@@ -105,7 +105,7 @@ impl SilentNode {
     }
 
     /// Returns the total number of connections received.
-    pub(super) fn asked(&self) -> usize {
+    pub(super) fn connection_count(&self) -> usize {
         self.1.set(self.1.get() + self.0.incoming().map_while(Result::ok).count());
         self.1.get()
     }
@@ -113,7 +113,7 @@ impl SilentNode {
 
 /// Runs two clients one after the other, and then the second without the node and with it again. `BASE` in `files` is
 /// replaced with the repository URL.
-fn one_line_is_enough(files: &[(&'static str, &str)]) {
+fn check_setup_command(files: &[(&'static str, &str)]) {
     let tree = TempDir::new().unwrap();
     let package = signed_deb_repository(tree.path());
     let (name, bytes) = (package.file_name().unwrap().to_str().unwrap(), std::fs::read(&package).unwrap());
@@ -135,20 +135,20 @@ fn one_line_is_enough(files: &[(&'static str, &str)]) {
     files.push(("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()));
     let costs = |machine: &Machine, packages: usize, why: &str| {
         let all = origin.sent(name) + packages * bytes.len();
-        let said = machine.sh(APT);
-        assert!(said.contains(&sha256(&bytes)), "{why}: {said}");
+        let output = machine.sh(APT);
+        assert!(output.contains(&sha256(&bytes)), "{why}: {output}");
         // The origin can update its byte count after the client has received the data.
         let deadline = Instant::now() + Duration::from_secs(30);
         while origin.sent(name) < all && Instant::now() < deadline {
             std::thread::yield_now();
         }
-        assert_eq!(origin.sent(name), all, "{why}: {said}");
+        assert_eq!(origin.sent(name), all, "{why}: {output}");
     };
     let (first, second) = (Machine::with(&files), Machine::with(&files));
     let before = second.configuration();
     for (machine, packages) in [(&first, 1), (&second, 0)] {
-        let said = machine.sh(&format!("curl -fsS http://{address}/-/setup | sh -s -- --family apt"));
-        assert!(said.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"), "{said}");
+        let output = machine.sh(&format!("curl -fsS http://{address}/-/setup | sh -s -- --family apt"));
+        assert!(output.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"), "{output}");
         costs(machine, packages, "set up by one line");
     }
     node.stop();
@@ -182,9 +182,9 @@ pub(super) const APT_SETTINGS: (&str, &str) = (
 /// protects it.
 fn signed_deb_repository(tree: &Path) -> PathBuf {
     let (package, key) = (deb_repository(tree), Key::new());
-    let folder = tree.join("repo/dists/stable");
-    let release = std::fs::read_to_string(folder.join("Release")).unwrap();
-    std::fs::write(folder.join("InRelease"), key.clear_sign(&release)).unwrap();
+    let dir = tree.join("repo/dists/stable");
+    let release = std::fs::read_to_string(dir.join("Release")).unwrap();
+    std::fs::write(dir.join("InRelease"), key.clear_sign(&release)).unwrap();
     std::fs::copy(key.public(), tree.join("key.gpg")).unwrap();
     package
 }
@@ -192,21 +192,21 @@ fn signed_deb_repository(tree: &Path) -> PathBuf {
 #[test]
 fn setup_configures_apt_with_one_line_sources() {
     let sources = ("/etc/apt/sources.list.d/lab.list", "deb [arch=amd64 signed-by=TREE/key.gpg] BASE stable main\n");
-    one_line_is_enough(&[APT_SETTINGS, sources]);
+    check_setup_command(&[APT_SETTINGS, sources]);
 }
 
 #[test]
 fn setup_configures_apt_with_deb822_sources() {
     let sources =
         "Types: deb\nURIs: BASE\nSuites: stable\nComponents: main\nArchitectures: amd64\nSigned-By: TREE/key.gpg\n";
-    one_line_is_enough(&[APT_SETTINGS, ("/etc/apt/sources.list.d/lab.sources", sources)]);
+    check_setup_command(&[APT_SETTINGS, ("/etc/apt/sources.list.d/lab.sources", sources)]);
 }
 
 #[test]
 fn setup_configures_apt_with_a_mirror_list() {
     let list = "deb [arch=amd64 signed-by=TREE/key.gpg] mirror+file:/etc/apt/mirrors/lab.list stable main\n";
     let files = [APT_SETTINGS, ("/etc/apt/sources.list", list), ("/etc/apt/mirrors/lab.list", "BASE\n")];
-    one_line_is_enough(&files);
+    check_setup_command(&files);
 }
 
 /// A signed plain HTTP repository, a node, and a client configured by the setup command.
@@ -232,21 +232,21 @@ impl Lab {
         let source = format!("deb [arch=amd64 signed-by=/key.gpg] {} stable main\n", origin.url(""));
         let client = Machine::of(system, &[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
         std::fs::copy(tree.path().join("key.gpg"), client.path("/key.gpg")).unwrap();
-        let said = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
-        assert!(said.contains("apt: cached by"), "{said}");
+        let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
+        assert!(output.contains("apt: cached by"), "{output}");
         Self { origin, node, client, digest: sha256(&std::fs::read(package).unwrap()), _tree: tree }
     }
 
     /// Downloads the package with apt and returns the number of requests that bypassed the node.
-    fn past_the_node(&self) -> usize {
+    fn files_fetched_directly(&self) -> usize {
         let asked = || {
             let paths = ["/dists/stable/InRelease", PACKAGES, PACKAGE];
-            let seen = paths.iter().flat_map(|path| self.origin.seen(path));
-            seen.filter(|seen| !seen.fields.contains_key("via")).count()
+            let seen = paths.iter().flat_map(|path| self.origin.requests(path));
+            seen.filter(|seen| !seen.headers.contains_key("via")).count()
         };
         let before = asked();
-        let said = self.client.sh(APT);
-        assert!(said.contains(&self.digest), "{said}");
+        let output = self.client.sh(APT);
+        assert!(output.contains(&self.digest), "{output}");
         asked() - before
     }
 }
@@ -259,7 +259,7 @@ const PACKAGE: &str = "/pool/imirror-hello_1.0_all.deb";
 fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
     for system in System::BOTH {
         let lab = Lab::of(system);
-        assert_eq!(lab.past_the_node(), 0);
+        assert_eq!(lab.files_fetched_directly(), 0);
         lab.client.sh("cp -a /usr/local/lib/imirror/apt /whole");
         for damage in [
             "rm http",
@@ -272,7 +272,7 @@ fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
             "rm -r /usr/local/lib/imirror",
         ] {
             lab.client.sh(&format!("cd /usr/local/lib/imirror/apt; cp -a /whole/* .; {damage}"));
-            assert_eq!(lab.past_the_node(), 3, "{system:?}: {damage}");
+            assert_eq!(lab.files_fetched_directly(), 3, "{system:?}: {damage}");
         }
     }
 }
@@ -283,14 +283,14 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
     let lab = Lab::new();
     let redirector = Origin::start_on(TcpListener::bind("127.0.0.2:0").unwrap());
     for path in ["/dists/stable/InRelease", PACKAGES] {
-        redirector.put(path, Page::new(Vec::new()).with(Trouble::MovedTo(lab.origin.url(path))));
+        redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(lab.origin.url(path))));
     }
     let silent = SilentNode::named_to(&lab.client);
     let (own, other) = (lab.origin.url(""), redirector.url(""));
     lab.client.sh(&format!("sed -i s,{own},{other}, /etc/apt/sources.list"));
     for runs in 1..=2 {
         lab.client.sh("apt-get update --error-on=any");
-        assert_eq!(silent.asked(), runs);
+        assert_eq!(silent.connection_count(), runs);
     }
 }
 
@@ -299,22 +299,22 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
 fn apt_falls_back_when_perl_is_broken() {
     let lab = Lab::new();
     lab.client.sh("printf '#!/bin/sh\\nexit 127\\n' >/tmp/perl; chmod 755 /tmp/perl; mv -f /tmp/perl /usr/bin/perl");
-    assert_eq!(lab.past_the_node(), 3);
+    assert_eq!(lab.files_fetched_directly(), 3);
 }
 
 /// apt also prefixes the path of the transport with `RootDir`.
 #[test]
 fn apt_works_with_another_root_directory() {
     let lab = Lab::new();
-    let said = lab.client.sh(
+    let output = lab.client.sh(
         "mkdir -p /other/etc/apt /other/usr/lib /other/usr/share /other/var/cache/apt /other/var/lib/apt/lists /other/var/lib/dpkg
         cp /etc/apt/sources.list /other/etc/apt; cp -r /usr/share/dpkg /other/usr/share; cp -r /usr/lib/apt /other/usr/lib; touch /other/var/lib/dpkg/status
         apt-get -o RootDir=/other -o Dir::Cache::pkgcache=pkgcache.bin -o Dir::Cache::srcpkgcache=srcpkgcache.bin update 2>&1
         ls /other/var/lib/apt/lists",
     );
-    assert!(said.contains("_dists_stable_main_binary-amd64_Packages"), "{said}");
-    let seen = lab.origin.seen("/dists/stable/InRelease");
-    assert!(seen.iter().all(|seen| seen.fields.contains_key("via")), "{said}");
+    assert!(output.contains("_dists_stable_main_binary-amd64_Packages"), "{output}");
+    let seen = lab.origin.requests("/dists/stable/InRelease");
+    assert!(seen.iter().all(|seen| seen.headers.contains_key("via")), "{output}");
 }
 
 /// A manually configured proxy can refer to the node by a different host name.
@@ -323,9 +323,9 @@ fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
     let mut lab = Lab::new();
     let proxy = "Acquire::http::Proxy \\\"http://127.0.0.99:3142\\\";";
     lab.client.sh(&format!("echo \"{proxy}\" >/etc/apt/apt.conf.d/30imirror"));
-    assert_eq!(lab.past_the_node(), 0);
+    assert_eq!(lab.files_fetched_directly(), 0);
     lab.node.stop();
-    assert_eq!(lab.past_the_node(), 3);
+    assert_eq!(lab.files_fetched_directly(), 3);
 }
 
 #[test]
@@ -334,14 +334,14 @@ fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
         let lab = Lab::new();
         // Only the node's download stalls. A direct download would complete immediately.
         let page = lab.origin.page(PACKAGE);
-        lab.origin.put(PACKAGE, page.clone().with(Trouble::StallAt(1_000_000)));
+        lab.origin.put(PACKAGE, page.clone().with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
         std::thread::scope(|scope| {
             let download = scope.spawn(|| lab.client.sh(APT));
-            lab.node.wait_for(|| !lab.origin.seen(PACKAGE).is_empty());
+            lab.node.wait_for(|| !lab.origin.requests(PACKAGE).is_empty());
             lab.origin.put(PACKAGE, page);
             lab.node.signal(signal);
-            let said = download.join().unwrap();
-            assert!(said.contains(&lab.digest), "{signal}: {said}");
+            let output = download.join().unwrap();
+            assert!(output.contains(&lab.digest), "{signal}: {output}");
         });
         lab.node.signal("-CONT");
     }
@@ -352,14 +352,14 @@ fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
 fn apt_waits_for_a_busy_mirror() {
     let lab = Lab::new();
     let page = lab.origin.page(PACKAGE);
-    lab.origin.put(PACKAGE, page.clone().with(Trouble::Status(503)));
+    lab.origin.put(PACKAGE, page.clone().with_misbehaviour(Misbehaviour::Status(503)));
     std::thread::scope(|scope| {
         let download = scope.spawn(|| lab.client.sh(APT));
         // Wait until the client has also tried the mirror directly.
-        lab.node.wait_for(|| lab.origin.seen(PACKAGE).iter().any(|seen| !seen.fields.contains_key("via")));
+        lab.node.wait_for(|| lab.origin.requests(PACKAGE).iter().any(|seen| !seen.headers.contains_key("via")));
         lab.origin.put(PACKAGE, page);
-        let said = download.join().unwrap();
-        assert!(said.contains(&lab.digest), "{said}");
+        let output = download.join().unwrap();
+        assert!(output.contains(&lab.digest), "{output}");
     });
 }
 
@@ -377,8 +377,8 @@ fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
     }
     origin.put_tree(&tree.path().join("served"));
     for path in ["/dists/stable/InRelease", PACKAGES, PACKAGE] {
-        let redirect = Trouble::MovedTo(origin.url(&format!("/target{path}")));
-        origin.put(&format!("/moved{path}"), Page::new(Vec::new()).with(redirect));
+        let redirect = Misbehaviour::MovedTo(origin.url(&format!("/target{path}")));
+        origin.put(&format!("/moved{path}"), Page::new(Vec::new()).with_misbehaviour(redirect));
     }
     let bundle = tree.path().join("bundle.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
@@ -400,15 +400,15 @@ fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
         ("/etc/apt/auth.conf.d/lab.conf", format!("machine {}/password login me password secret\n", origin.address())),
         ("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()),
     ]);
-    let said = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
+    let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
     for why in ["a query string or a token", "its packages are not signed", "a user name and a password"] {
-        assert!(said.contains(why), "{why}: {said}");
+        assert!(output.contains(why), "{why}: {output}");
     }
     client.sh(APT);
     let by_the_node = |place: &str| {
-        let seen = origin.seen(&format!("/{place}/dists/stable/InRelease"));
+        let seen = origin.requests(&format!("/{place}/dists/stable/InRelease"));
         assert!(!seen.is_empty(), "{place}");
-        seen.iter().any(|seen| seen.fields.contains_key("via"))
+        seen.iter().any(|seen| seen.headers.contains_key("via"))
     };
     assert_eq!(
         [TOKEN, "unsigned", "password", "public", "target"].map(by_the_node),
@@ -421,8 +421,8 @@ fn refused_client_sees_the_reason_in_every_program() {
     let node = Node::start(&[], "[clients]\nallow = [\"192.0.2.1\"]\n");
     let client = Machine::with(&[]);
     for fetch in ["curl -fsS", "busybox wget -qO-"] {
-        let said = client.sh(&format!("{fetch} http://{}/-/setup | sh 2>&1 || echo failed", node.address()));
-        assert!(said.contains("does not serve 127.0.0.1") && said.contains("allow = ["), "{said}");
-        assert!(said.ends_with("failed\n"), "{said}");
+        let output = client.sh(&format!("{fetch} http://{}/-/setup | sh 2>&1 || echo failed", node.address()));
+        assert!(output.contains("does not serve 127.0.0.1") && output.contains("allow = ["), "{output}");
+        assert!(output.ends_with("failed\n"), "{output}");
     }
 }

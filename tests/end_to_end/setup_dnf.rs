@@ -44,29 +44,29 @@ impl Site {
                 ("/key.asc", std::fs::read_to_string(key.public_armoured()).unwrap()),
             ],
         );
-        let said = client.sh(&format!("curl -fsS http://{}/-/setup | sh", node.address()));
-        assert!(said.contains("from now on: lab1, lab2, lab3, lab4, lab5"), "{said}");
+        let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh", node.address()));
+        assert!(output.contains("from now on: lab1, lab2, lab3, lab4, lab5"), "{output}");
         Self { origin, node, client, _files: files }
     }
 
     /// Runs dnf with `arguments` and returns whether it fetched the top-level metadata directly.
-    fn goes_past(&self, arguments: &str) -> bool {
+    fn bypasses_node(&self, arguments: &str) -> bool {
         let before = directly(&self.origin);
-        let said = self.client.sh(&format!("dnf -y --releasever=1 {arguments} 2>&1"));
-        assert!(!said.contains("Traceback") && !said.contains("imirror:"), "{said}");
+        let output = self.client.sh(&format!("dnf -y --releasever=1 {arguments} 2>&1"));
+        assert!(!output.contains("Traceback") && !output.contains("imirror:"), "{output}");
         directly(&self.origin) > before
     }
 
-    /// Like `goes_past`, but clears the client's metadata cache first.
-    fn goes_past_anew(&self, arguments: &str) -> bool {
+    /// Like `bypasses_node`, but clears the client's metadata cache first.
+    fn bypasses_node_again(&self, arguments: &str) -> bool {
         self.client.sh("rm -rf /var/cache/dnf /var/cache/libdnf5");
-        self.goes_past(&format!("makecache {arguments}"))
+        self.bypasses_node(&format!("makecache {arguments}"))
     }
 }
 
 /// Counts the requests for top-level metadata that did not come from a node.
 fn directly(origin: &Origin) -> usize {
-    origin.seen(ROOT).iter().filter(|seen| !seen.fields.contains_key("via")).count()
+    origin.requests(ROOT).iter().filter(|seen| !seen.headers.contains_key("via")).count()
 }
 
 #[test]
@@ -81,12 +81,12 @@ fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
             ("--setopt=lab1.repo_gpgcheck=0 --setopt=lab1.gpgcheck=0", true),
             ("--setopt=lab1.username=me --setopt=lab1.password=secret", true),
         ] {
-            assert_eq!(site.goes_past_anew(&format!("--repo=lab1 {arguments}")), past, "{system:?} {arguments}");
+            assert_eq!(site.bypasses_node_again(&format!("--repo=lab1 {arguments}")), past, "{system:?} {arguments}");
         }
         site.client.sh(&format!("echo proxy=http://{} >>/etc/dnf/dnf.conf", site.node.address()));
-        assert!(!site.goes_past_anew(""), "{system:?}: the node was written there by hand");
+        assert!(!site.bypasses_node_again(""), "{system:?}: the node was written there by hand");
         site.node.stop();
-        assert!(site.goes_past_anew(""), "{system:?}");
+        assert!(site.bypasses_node_again(""), "{system:?}");
     }
 }
 
@@ -94,24 +94,24 @@ fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
 fn wget_is_used_when_curl_is_missing() {
     let site = Site::new(System::Stable);
     site.client.sh("rm /usr/bin/curl");
-    assert!(!site.goes_past_anew(""));
+    assert!(!site.bypasses_node_again(""));
 }
 
 #[test]
 fn dnf_works_when_the_first_of_several_servers_is_down() {
     let site = Site::new(System::Stable);
     let urls = format!("{},{}", site.origin.url("/gone"), site.origin.url(""));
-    assert!(!site.goes_past_anew(&format!("--repo=lab1 --setopt=lab1.baseurl={urls}")));
+    assert!(!site.bypasses_node_again(&format!("--repo=lab1 --setopt=lab1.baseurl={urls}")));
 }
 
 #[test]
 fn package_named_like_a_subcommand_still_uses_the_node() {
     for system in System::BOTH {
         let site = Site::new(system);
-        assert!(!site.goes_past("repoquery check"), "{system:?}");
+        assert!(!site.bypasses_node("repoquery check"), "{system:?}");
         let silent = SilentNode::named_to(&site.client);
-        site.goes_past("clean all");
-        assert_eq!(silent.asked(), 0, "{system:?}");
+        site.bypasses_node("clean all");
+        assert_eq!(silent.connection_count(), 0, "{system:?}");
     }
 }
 
@@ -124,7 +124,7 @@ fn source_packages_are_downloaded_through_the_node() {
         "sed -n '/lab1/,/gpgkey/p' /etc/yum.repos.d/lab.repo | sed -e 's/lab1/&-source/' -e '$a enabled=0' >/etc/yum.repos.d/source.repo
         rm -rf /var/cache/dnf /var/cache/libdnf5",
     );
-        assert!(!site.goes_past("--repo=lab1 repoquery --srpm imirror-hello"));
+        assert!(!site.bypasses_node("--repo=lab1 repoquery --srpm imirror-hello"));
         assert!(site.client.sh("ls /var/cache/*dnf*").contains("lab1-source"));
     }
 }
@@ -143,14 +143,14 @@ fn dnf_prints_upstream_urls() {
 fn cached_metadata_is_usable_with_and_without_the_node() {
     for system in System::BOTH {
         let mut site = Site::new(system);
-        assert!(!site.goes_past_anew(""));
+        assert!(!site.bypasses_node_again(""));
         site.node.stop();
-        assert!(!site.goes_past("repoquery"), "it came by the node");
-        assert!(site.goes_past_anew(""));
+        assert!(!site.bypasses_node("repoquery"), "it came by the node");
+        assert!(site.bypasses_node_again(""));
         site.node.run();
         let lists = || site.origin.sent("-primary.xml.gz");
         let before = lists();
-        assert!(!site.goes_past("repoquery"));
+        assert!(!site.bypasses_node("repoquery"));
         assert_eq!(lists(), before, "it came without");
     }
 }
@@ -160,8 +160,8 @@ fn unresponsive_node_is_tried_once() {
     for system in System::BOTH {
         let site = Site::new(system);
         let silent = SilentNode::named_to(&site.client);
-        assert!(site.goes_past_anew(""));
-        assert_eq!(silent.asked(), 1);
+        assert!(site.bypasses_node_again(""));
+        assert_eq!(silent.connection_count(), 1);
     }
 }
 
@@ -177,7 +177,7 @@ fn dnf_works_when_the_imirror_program_is_missing() {
             "rm -r /usr/local/lib/imirror".into(),
         ] {
             site.client.sh(&broken);
-            assert!(site.goes_past_anew(""), "{system:?} {broken}");
+            assert!(site.bypasses_node_again(""), "{system:?} {broken}");
         }
     }
 }
@@ -189,11 +189,11 @@ fn private_url_is_never_sent_to_a_node() {
     let kept = table.lines().filter_map(|line| line.strip_prefix("private ").or(line.strip_prefix("query ")));
     let private: Vec<String> = kept.flat_map(|url| [format!("baseurl = {url}"), format!("metalink = {url}")]).collect();
     let sections = private.iter().enumerate().map(|(n, line)| format!("[n{n}]\n{line}\ngpgcheck = 1\n"));
-    let said = site.client.sh(&format!(
+    let output = site.client.sh(&format!(
         "IMIRROR_CHECK=yes /usr/local/lib/imirror/dnf-repositories 2>&1 <<'END'\n{}END\n",
         sections.collect::<String>()
     ));
-    assert_eq!(said.matches("or a token, which are never sent to a node").count(), private.len(), "{said}");
+    assert_eq!(output.matches("or a token, which are never sent to a node").count(), private.len(), "{output}");
 }
 
 /// microdnf and PackageKit read these copies, and their effective settings cannot be queried.
@@ -221,7 +221,7 @@ fn repository_copies_keep_https_for_unsigned_content() {
 #[test]
 fn repository_from_the_command_line_is_left_unchanged() {
     let site = Site::new(System::Today);
-    assert!(site.goes_past_anew(&format!("--repo=lab1 --setopt=lab1.baseurl={}", site.origin.url(""))));
+    assert!(site.bypasses_node_again(&format!("--repo=lab1 --setopt=lab1.baseurl={}", site.origin.url(""))));
 }
 
 #[test]
@@ -232,8 +232,8 @@ fn mirror_list_is_one_repository_on_the_node() {
         site.origin.put("/mirrorlist?repo=lab&arch=noarch", Page::new(list.into_bytes()));
         let url = site.origin.url("/mirrorlist?repo=lab\\&arch=noarch");
         site.client.sh(&format!("sed -i 's,^baseurl=.*,mirrorlist={url},' /etc/yum.repos.d/lab.repo"));
-        assert!(!site.goes_past_anew("--repo=lab1"), "{system:?}");
+        assert!(!site.bypasses_node_again("--repo=lab1"), "{system:?}");
         site.node.stop();
-        assert!(site.goes_past_anew("--repo=lab1"), "{system:?}");
+        assert!(site.bypasses_node_again("--repo=lab1"), "{system:?}");
     }
 }

@@ -54,18 +54,18 @@ fn set_up(client: &Machine, node: &Node, manager: &str) -> String {
 #[test]
 fn repositories_are_probed_with_their_package_managers_user_agent() {
     for (system, is_curl_there) in [(System::Stable, true), (System::Today, false)] {
-        let (authority, folder) = (Authority::default(), TempDir::new().unwrap());
+        let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
         let (origin, client) = server_and_client(system, &authority, is_curl_there);
-        let bundle = folder.path().join("bundle.pem");
+        let bundle = dir.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
         let node = Node::new(free_port(), &[origin.address()], "");
         let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
         node.run();
         for (manager, root, _, agent) in MANAGERS {
-            let said = set_up(&client, &node, manager);
-            assert!(said.contains(&format!("{manager}: cached by")), "{system:?}: {said}");
-            let seen = origin.seen(root);
-            assert!(seen[0].fields["user-agent"].starts_with(agent), "{system:?}: {:?}", seen[0].fields);
+            let output = set_up(&client, &node, manager);
+            assert!(output.contains(&format!("{manager}: cached by")), "{system:?}: {output}");
+            let seen = origin.requests(root);
+            assert!(seen[0].headers["user-agent"].starts_with(agent), "{system:?}: {:?}", seen[0].headers);
         }
     }
 }
@@ -77,8 +77,11 @@ fn untrusted_upstream_certificate_is_reported() {
         let node = Node::start(&[origin.address()], "");
         // BusyBox wget does not show the headers of an error response. apk gets a redirect instead of an error.
         for (manager, ..) in MANAGERS.into_iter().filter(|(manager, ..)| is_curl_there || *manager == "apk") {
-            let said = set_up(&client, &node, manager);
-            assert!(said.contains("invalid peer certificate") && !said.contains("cached by"), "{system:?}: {said}");
+            let output = set_up(&client, &node, manager);
+            assert!(
+                output.contains("invalid peer certificate") && !output.contains("cached by"),
+                "{system:?}: {output}"
+            );
         }
     }
 }

@@ -49,12 +49,12 @@ impl Site {
     }
 
     fn set_up(&self, family: &str) -> String {
-        let said = self
+        let output = self
             .client
             .shell(&format!("curl -fsS http://{}/-/setup | sh -s -- --family {family}", self.node.address()));
         let units = "cd /etc/systemd/system; for unit in imirror-*; do [ ! -e $unit ] || systemd-analyze verify ./$unit 2>&1; done";
         assert_eq!(self.client.shell(units), "");
-        said
+        output
     }
 
     /// Runs a command in the service's namespace, starting the service if necessary. PackageKit discards the
@@ -66,11 +66,11 @@ impl Site {
     }
 
     /// Runs `work` and returns whether the client requested `path` directly from the origin.
-    fn goes_past(&self, path: &str, work: impl FnOnce() -> String) -> bool {
-        let direct = || self.origin.seen(path).iter().filter(|seen| !seen.fields.contains_key("via")).count();
+    fn bypasses_node(&self, path: &str, work: impl FnOnce() -> String) -> bool {
+        let direct = || self.origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count();
         let before = direct();
-        let said = work();
-        assert!(!self.origin.seen(path).is_empty(), "{path}: {said}");
+        let output = work();
+        assert!(!self.origin.requests(path).is_empty(), "{path}: {output}");
         direct() > before
     }
 
@@ -115,8 +115,8 @@ const LAB: &str = "# A comment.\n[one]\nname = The first\nbaseurl = BASE/gone\n\
 fn with_packagekit_on_libdnf() -> Site {
     let backend = ("/usr/lib64/packagekit-backend/libpk_backend_dnf.so", "");
     let site = Site::new(System::Stable, &[PACKAGEKIT, backend, ("/libdnf.py", LIBDNF), (LAB_REPO, LAB)]);
-    let said = site.set_up("dnf");
-    assert!(said.contains("from now on: one") && !said.contains("Not cached"), "{said}");
+    let output = site.set_up("dnf");
+    assert!(output.contains("from now on: one") && !output.contains("Not cached"), "{output}");
     site
 }
 
@@ -125,8 +125,8 @@ impl Site {
         self.within("packagekit", &format!("python3 /libdnf.py {arguments}"))
     }
 
-    fn refreshes_past(&self, id: &str, server: &str) -> bool {
-        self.goes_past(&format!("/{server}/repodata/repomd.xml"), || self.libdnf(&format!("refresh {id}")))
+    fn refresh_bypasses_node(&self, id: &str, server: &str) -> bool {
+        self.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || self.libdnf(&format!("refresh {id}")))
     }
 
     /// Waits until the copy of `file` uses a node for `by_node` repositories and systemd is watching for changes again.
@@ -145,7 +145,7 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
     let mut site = with_packagekit_on_libdnf();
     let before = site.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*");
     for _ in 0..2 {
-        assert!(!site.refreshes_past("one", "one"));
+        assert!(!site.refresh_bypasses_node("one", "one"));
         site.client.shell("systemctl stop packagekit");
     }
     assert_eq!(site.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*"), before);
@@ -155,13 +155,13 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
         &format!("printf \"[new]\\nbaseurl={}\\n\" >/etc/yum.repos.d/new.repo", site.origin.url("/two")),
     );
     site.wait_for_copy("/etc/yum.repos.d/new.repo", 1);
-    assert!(!site.refreshes_past("new", "two"));
+    assert!(!site.refresh_bypasses_node("new", "two"));
     site.client.shell("rm /etc/yum.repos.d/new.repo");
     site.client.wait_for("it is gone", || {
         !site.client.path("/run/imirror-client/dnf/repos.d/etc/yum.repos.d/new.repo").exists()
     });
     site.node.stop();
-    assert!(site.refreshes_past("one", "one"), "the node has gone meanwhile");
+    assert!(site.refresh_bypasses_node("one", "one"), "the node has gone meanwhile");
     site.client.shell("systemctl stop packagekit");
     assert!(
         !site.within("packagekit", "cat /etc/dnf/dnf.conf").contains("reposdir"),
@@ -205,7 +205,7 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
         // use metalinks.
         for (id, release) in each.filter(|&asked| !is_node_off || asked != ("listed", "two")) {
             site.client.shell("rm -rf /tmp/cache");
-            assert_eq!(site.refreshes_past(&format!("{id} {release}"), release), is_node_off, "{id} {release}");
+            assert_eq!(site.refresh_bypasses_node(&format!("{id} {release}"), release), is_node_off, "{id} {release}");
             let root = site.client.shell("cat /tmp/cache/*/repodata/repomd.xml");
             assert!(root.ends_with(&format!("<!-- {release} -->")), "{id} {release}");
         }
@@ -232,7 +232,7 @@ fn only_packagekit_toggles_are_written_to_the_repository_file() {
         site.client.wait_for(change, || site.read(LAB_REPO) == expected);
         site.wait_for_copy(LAB_REPO, by_node);
     }
-    assert!(!site.refreshes_past("two", "two"));
+    assert!(!site.refresh_bypasses_node("two", "two"));
     // Make a change while systemd is not watching.
     site.within("packagekit", "systemctl stop imirror-dnf.path; python3 /libdnf.py set two enabled 0");
     site.client.shell("systemctl stop packagekit");
@@ -243,11 +243,11 @@ fn only_packagekit_toggles_are_written_to_the_repository_file() {
 #[test]
 fn packagekit_works_when_the_imirror_program_is_missing() {
     let site = with_packagekit_on_libdnf();
-    assert!(!site.refreshes_past("one", "one"));
+    assert!(!site.refresh_bypasses_node("one", "one"));
     site.client.shell(
         "systemctl stop packagekit; rm -r /usr/local/lib/imirror; sed -i s,/one,/two, /etc/yum.repos.d/lab.repo",
     );
-    assert!(site.refreshes_past("one", "two"));
+    assert!(site.refresh_bypasses_node("one", "two"));
 }
 
 /// A service fails to start if systemd cannot bind-mount one of its files.
@@ -256,10 +256,10 @@ fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
     let refuses = ("/etc/systemd/system/run-.service.d/no.conf", "[Service]\nBindPaths=/nowhere\n");
     let settings = ("/etc/pacman.conf", "[lab]\nServer = BASE/one\n");
     let site = Site::new(System::Stable, &[PACKAGEKIT, ALPM, settings, refuses]);
-    let said = site.set_up("pacman");
+    let output = site.set_up("pacman");
     assert!(
-        said.contains("pacman: cached by") && said.contains("packagekit: systemd cannot bind-mount a copy"),
-        "{said}"
+        output.contains("pacman: cached by") && output.contains("packagekit: systemd cannot bind-mount a copy"),
+        "{output}"
     );
     assert!(!site.client.path("/etc/systemd/system/packagekit.service.d/imirror.conf").exists());
 }
@@ -277,13 +277,16 @@ fn dnf5_and_its_services_use_the_node_without_the_plugin() {
     let repository = (LAB_REPO, "[lab]\nname=lab\nbaseurl=BASE/one\n");
     let mut site = Site::new(System::Today, &[repository, MAKECACHE, ("/etc/dnf/vars/releasever", "1\n")]);
     site.client.shell(REMOVE_PLUGIN);
-    let said = site.set_up("dnf");
-    assert!(said.contains("from now on: lab") && said.contains("libdnf5-plugin-actions, which cannot be"), "{said}");
+    let output = site.set_up("dnf");
+    assert!(
+        output.contains("from now on: lab") && output.contains("libdnf5-plugin-actions, which cannot be"),
+        "{output}"
+    );
     let goes_past = |site: &Site, server: &str, line: &str| {
         let line = format!("rm -rf /var/cache/libdnf5/lab-*/*; {line}");
-        site.goes_past(&format!("/{server}/repodata/repomd.xml"), || site.client.shell(&line))
+        site.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || site.client.shell(&line))
     };
-    assert!(said.contains("dnf5 in this shell, because /usr/bin comes before"), "{said}");
+    assert!(output.contains("dnf5 in this shell, because /usr/bin comes before"), "{output}");
     let service = "systemctl start dnf5-makecache";
     assert!(!goes_past(&site, "one", "/usr/local/bin/dnf5 makecache"));
     assert!(!goes_past(&site, "one", service));
@@ -310,11 +313,11 @@ fn plugin_is_installed_through_the_node_and_replaces_the_workarounds() {
     site.origin.put_tree(&tree.path().join("served"));
     site.client.shell(REMOVE_PLUGIN);
     let installs = || {
-        let said = site.set_up("dnf");
-        assert!(said.contains("installed libdnf5-plugin-actions"), "{said}");
-        said
+        let output = site.set_up("dnf");
+        assert!(output.contains("installed libdnf5-plugin-actions"), "{output}");
+        output
     };
-    assert!(!site.goes_past("/plugin/actions-1-1.rpm", installs));
+    assert!(!site.bypasses_node("/plugin/actions-1-1.rpm", installs));
     let files = site.read("/usr/local/lib/imirror/files");
     assert!(
         files.contains("imirror.actions") && !files.contains("bin/dnf5") && !files.contains("imirror.conf"),
@@ -323,7 +326,7 @@ fn plugin_is_installed_through_the_node_and_replaces_the_workarounds() {
     assert!(!site.client.path("/etc/systemd/system/dnf5-makecache.service.d").exists());
     assert!(site.set_up("dnf").contains("already set up"));
     let service = || site.client.shell("rm -rf /var/cache/libdnf5; systemctl start dnf5-makecache");
-    assert!(!site.goes_past("/plugin/repodata/repomd.xml", service));
+    assert!(!site.bypasses_node("/plugin/repodata/repomd.xml", service));
 }
 
 // --- PackageKit on libzypp
@@ -340,7 +343,10 @@ fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
         let site = Site::new(system, &files);
         site.set_up("zypper");
         let zypper = |line: &str| site.within("packagekit", &format!("/usr/bin/zypper --non-interactive {line}"));
-        assert!(!site.goes_past("/one/more-1-1.noarch.rpm", || zypper("install --no-recommends more")), "{system:?}");
+        assert!(
+            !site.bypasses_node("/one/more-1-1.noarch.rpm", || zypper("install --no-recommends more")),
+            "{system:?}"
+        );
         assert!(site.client.path("/etc/zypp/services.d/more.service").exists(), "{system:?}: the package's own");
         zypper("modifyrepo --disable lab");
         zypper("addrepo dir:/srv/added added");
@@ -392,7 +398,7 @@ fn pamac_uses_the_node_and_can_write_its_settings() {
     );
     site.set_up("pacman");
     let refresh = || site.within("pamac-daemon", "/usr/bin/pacman -Syy");
-    assert!(!site.goes_past("/one/lab.db", refresh));
+    assert!(!site.bypasses_node("/one/lab.db", refresh));
     // Write the files as pamac and its mirror selection tool do.
     let other = format!("Server = {}\n", site.origin.url("/two"));
     site.within(
@@ -402,7 +408,7 @@ fn pamac_uses_the_node_and_can_write_its_settings() {
     site.client.wait_for("the list is the new one", || site.read(LIST) == other);
     assert!(site.read("/etc/pacman.conf").contains("IgnorePkg"));
     site.client.shell("systemctl stop pamac-daemon");
-    assert!(!site.goes_past("/two/lab.db", refresh));
+    assert!(!site.bypasses_node("/two/lab.db", refresh));
     // Only HTTPS protects this repository, so it must bypass the cache.
     site.client.shell(&format!("systemctl stop pamac-daemon; sed -i s,http:,https:, {LIST}"));
     assert_eq!(site.within("pamac-daemon", &format!("grep ^Server {LIST}")), other.replace("http:", "https:"));

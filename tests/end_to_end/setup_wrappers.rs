@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Seen, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, RecordedRequest};
 use imirror_tests::sha256;
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
@@ -61,16 +61,16 @@ impl Lab {
             run(Command::new("cp").args(["-r", "--parents", tree]).arg(machine.path("/")));
         }
         machine.sh("[ ! -e /usr/sbin/apk ] || chmod 755 /usr/sbin/apk; [ ! -d /etc/pacman.d/gnupg ] || chmod 700 /etc/pacman.d/gnupg");
-        let said =
+        let output =
             machine.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family {family}", self.node.address()));
-        (machine, said)
+        (machine, output)
     }
 
     /// Returns the numbers of package downloads from the origin made directly by clients and by the node.
     fn fetched(&self) -> (usize, usize) {
         let path = format!("/{}", self.package.strip_prefix(self.tree.path().join("repo")).unwrap().display());
-        let by_node = |seen: &&Seen| seen.fields.contains_key("via");
-        let all = self.origin.seen(&path);
+        let by_node = |seen: &&RecordedRequest| seen.headers.contains_key("via");
+        let all = self.origin.requests(&path);
         let nodes = all.iter().filter(by_node).count();
         (all.len() - nodes, nodes)
     }
@@ -143,17 +143,17 @@ fn zypper_downloads(client: &Machine, options: &str) -> String {
 fn zypper_uses_the_node_and_falls_back_when_it_dies() {
     for system in System::BOTH {
         let lab = Lab::of(system, signed_rpm_repository);
-        let (client, said) = lab.client("zypper", &[ZYPPER_REPO]);
-        assert!(said.contains("zypper: cached by") && said.contains("from now on: lab"), "{said}");
+        let (client, output) = lab.client("zypper", &[ZYPPER_REPO]);
+        assert!(output.contains("zypper: cached by") && output.contains("from now on: lab"), "{output}");
         for _ in 0..2 {
-            let said = zypper_downloads(&client, "");
-            assert!(said.contains(&lab.digest()), "{said}");
+            let output = zypper_downloads(&client, "");
+            assert!(output.contains(&lab.digest()), "{output}");
         }
         assert_eq!(lab.fetched(), (0, 1), "twice by the node, which fetched it once");
         // zypper falls back to upstream within the same run, without restarting the transaction.
         ask_instead(&client, dying_node(&lab, ".rpm"));
-        let said = zypper_downloads(&client, "");
-        assert!(said.contains(&lab.digest()) && said.matches("Loading repository data").count() == 1, "{said}");
+        let output = zypper_downloads(&client, "");
+        assert!(output.contains(&lab.digest()) && output.matches("Loading repository data").count() == 1, "{output}");
         assert_eq!(lab.fetched(), (1, 1));
     }
 }
@@ -180,8 +180,8 @@ fn zypper_keeps_https_for_unsigned_content() {
 fn zypper_bypasses_the_cache_when_it_has_a_saved_password() {
     let lab = Lab::new(signed_rpm_repository);
     let saved = ("/etc/zypp/credentials.cat", "[BASE]\nusername = me\npassword = secret\n");
-    let (client, said) = lab.client("zypper", &[ZYPPER_REPO, saved]);
-    assert!(said.contains("Not cached: [lab]: its server requires a password"), "{said}");
+    let (client, output) = lab.client("zypper", &[ZYPPER_REPO, saved]);
+    assert!(output.contains("Not cached: [lab]: its server requires a password"), "{output}");
     zypper_downloads(&client, "");
     assert_eq!(lab.fetched(), (1, 0));
 }
@@ -192,8 +192,8 @@ fn zypper_behaves_as_it_does_without_the_wrapper() {
     let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
     let before = client.sh("find /etc/zypp -type f | sort | xargs sha256sum");
     for (line, status) in [("install nosuch", 104), ("nosuch", 2), ("--installroot /tmp/other refresh", 0)] {
-        let said = client.sh(&format!("{ZYPPER} {line} 2>&1 </dev/null && echo status 0 || echo status $?"));
-        assert!(said.ends_with(&format!("status {status}\n")), "{line}: {said}");
+        let output = client.sh(&format!("{ZYPPER} {line} 2>&1 </dev/null && echo status 0 || echo status $?"));
+        assert!(output.ends_with(&format!("status {status}\n")), "{line}: {output}");
     }
     assert_eq!(client.sh("find /etc/zypp -type f | sort | xargs sha256sum"), before);
     // Queries use the same caches, and a repository can still be selected by its upstream URL.
@@ -216,8 +216,8 @@ fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
         ))
     };
     for option in ["-R /tmp/snapshot", "--root=/tmp/snapshot"] {
-        let said = download(&format!("{ZYPPER} {option}"));
-        assert!(said.contains(&lab.digest()), "{said}");
+        let output = download(&format!("{ZYPPER} {option}"));
+        assert!(output.contains(&lab.digest()), "{output}");
         assert_eq!(client.sh("ls /tmp/snapshot/run"), "zypp.pid\n");
     }
     assert_eq!(lab.fetched(), (0, 1), "twice by the node");
@@ -238,10 +238,10 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
     ));
     assert!(client.sh(&copied).starts_with("[lab]\nproxy=_none_\n"));
     // The URL resolver plugin returns a URL that it is given unchanged.
-    let question = format!("RESOLVEURL\\nurl:{}\\nproxy:_none_\\n\\n", lab.origin.url(""));
+    let request = format!("RESOLVEURL\\nurl:{}\\nproxy:_none_\\n\\n", lab.origin.url(""));
     let resolve = "ZYPP_CONF=/tmp/zypp.conf /usr/lib/zypp/plugins/urlresolver/imirror | tr -d '\\0'";
-    let answer = client.sh(&format!(": >/usr/local/lib/imirror/nodes; printf '{question}' | {resolve}"));
-    assert_eq!(answer, format!("RESOLVEDURL\n\n{}?proxy=_none_", lab.origin.url("")));
+    let response = client.sh(&format!(": >/usr/local/lib/imirror/nodes; printf '{request}' | {resolve}"));
+    assert_eq!(response, format!("RESOLVEDURL\n\n{}?proxy=_none_", lab.origin.url("")));
 }
 
 /// zypper reads every file in the services directory and aborts on a duplicate service.
@@ -288,10 +288,10 @@ fn zypper_settings_added_by_a_package_are_kept() {
             package
         });
         let (client, _) = lab.client("zypper", &[ZYPPER_REPO, GLIBC]);
-        let said = client.sh(&format!("{ZYPPER} install --no-recommends more 2>&1"));
-        assert_eq!(lab.fetched(), (0, 1), "{said}");
+        let output = client.sh(&format!("{ZYPPER} install --no-recommends more 2>&1"));
+        assert_eq!(lab.fetched(), (0, 1), "{output}");
         let files = client.sh("cd /etc/zypp; echo repos.d/* services.d/*");
-        assert_eq!(files, "repos.d/lab.repo repos.d/other.repo services.d/more.service\n", "{system:?}: {said}");
+        assert_eq!(files, "repos.d/lab.repo repos.d/other.repo services.d/more.service\n", "{system:?}: {output}");
     }
 }
 
@@ -312,8 +312,8 @@ fn zypper_reports_a_missing_repository() {
     let lab = Lab::new(signed_rpm_repository);
     let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
     client.sh("sed -i 's,^baseurl=.*,&/gone,' /etc/zypp/repos.d/lab.repo");
-    let said = client.sh(&format!("{ZYPPER} refresh 2>&1 || echo status $?"));
-    assert!(said.contains("Valid metadata not found") && said.ends_with("status 4\n"), "{said}");
+    let output = client.sh(&format!("{ZYPPER} refresh 2>&1 || echo status $?"));
+    assert!(output.contains("Valid metadata not found") && output.ends_with("status 4\n"), "{output}");
 }
 
 // --- pacman
@@ -338,25 +338,25 @@ fn signed_pacman_repository(tree: &Path) -> PathBuf {
 }
 
 fn pacman_client(lab: &Lab, settings: (&str, &str)) -> (Machine, String) {
-    let (client, said) = lab.client("pacman", &[settings, PACMAN_SERVER]);
+    let (client, output) = lab.client("pacman", &[settings, PACMAN_SERVER]);
     client.sh(&format!("cp -r {}/gnupg /etc/pacman.d/; chmod 700 /etc/pacman.d/gnupg", lab.tree.path().display()));
-    (client, said)
+    (client, output)
 }
 
 #[test]
 fn pacman_uses_the_node_and_falls_back_when_it_dies() {
     for system in System::BOTH {
         let lab = Lab::of(system, signed_pacman_repository);
-        let (client, said) = pacman_client(&lab, PACMAN_SETTINGS);
-        assert!(said.contains("pacman: cached by") && said.contains("from now on: lab"), "{said}");
+        let (client, output) = pacman_client(&lab, PACMAN_SETTINGS);
+        assert!(output.contains("pacman: cached by") && output.contains("from now on: lab"), "{output}");
         // Call pacman as AUR helpers do, and with a different root directory.
         let by_helper = "cp /etc/pacman.conf /tmp/own.conf; rm -f /var/cache/pacman/pkg/*
         pacman --sync --refresh --config /tmp/own.conf --noconfirm --noprogressbar --downloadonly -- imirror-hello; sha256sum /var/cache/pacman/pkg/*";
         let elsewhere = "rm -f /var/cache/pacman/pkg/*; mkdir -p /mnt/var/lib/pacman
         pacman -r /mnt -Sy --noconfirm --noprogressbar imirror-hello; pacman -r /mnt -Q imirror-hello; sha256sum /var/cache/pacman/pkg/*";
         for download in [PACMAN, by_helper, elsewhere] {
-            let said = client.sh(download);
-            assert!(said.contains(&lab.digest()), "{said}");
+            let output = client.sh(download);
+            assert!(output.contains(&lab.digest()), "{output}");
         }
         assert_eq!(lab.fetched(), (0, 1), "three times by the node, which fetched it once");
         ask_instead(&client, dying_node(&lab, ".pkg.tar.gz"));
@@ -371,8 +371,8 @@ fn pacman_keeps_https_for_unsigned_content() {
         let lab = Lab::of(system, signed_pacman_repository);
         for (number, level) in ["Never", "Optional TrustAll", "Optional"].into_iter().enumerate() {
             let settings = PACMAN_SETTINGS.1.replace("Optional DatabaseRequired", level);
-            let (client, said) = pacman_client(&lab, (PACMAN_SETTINGS.0, &settings));
-            assert!(said.contains("Not cached: [lab]: its packages are not signed"), "{level}: {said}");
+            let (client, output) = pacman_client(&lab, (PACMAN_SETTINGS.0, &settings));
+            assert!(output.contains("Not cached: [lab]: its packages are not signed"), "{level}: {output}");
             client.sh(PACMAN);
             assert_eq!(lab.fetched(), (number + 1, 0), "{level}");
         }
@@ -391,8 +391,8 @@ fn wrapper_leaves_pacman_input_and_output_unchanged() {
     // The default hook directory still applies when it is listed together with another one.
     client.sh("mkdir -p /srv/hooks /etc/pacman.d/hooks
         sed -i '1a HookDir = /etc/pacman.d/hooks/\\nHookDir = /srv/hooks/' /etc/pacman.conf");
-    let folders = "grep ^HookDir; echo";
-    assert_eq!(client.sh(&format!("pacman --imirror | {folders}")), client.sh(&format!("pacman-conf | {folders}")));
+    let dirs = "grep ^HookDir; echo";
+    assert_eq!(client.sh(&format!("pacman --imirror | {dirs}")), client.sh(&format!("pacman-conf | {dirs}")));
 }
 
 #[test]
@@ -462,7 +462,7 @@ fn apk_repository(tree: &Path) -> PathBuf {
 
 fn apk_client(lab: &Lab) -> (Machine, String) {
     let repositories = ("/etc/apk/repositories", "BASE/v3.20/main\n#BASE/v3.20/community\n");
-    let (client, said) = lab.client("apk", &[("/usr/sbin/apk", APK), repositories, ("/etc/apk/world", "")]);
+    let (client, output) = lab.client("apk", &[("/usr/sbin/apk", APK), repositories, ("/etc/apk/world", "")]);
     if let Some(program) = std::env::var_os("APK") {
         std::fs::copy(program, client.path("/usr/sbin/apk")).unwrap();
         client.sh(&format!(
@@ -471,23 +471,23 @@ fn apk_client(lab: &Lab) -> (Machine, String) {
             lab.tree.path().display()
         ));
     }
-    (client, said)
+    (client, output)
 }
 
 #[test]
 fn apk_finds_files_downloaded_through_the_node() {
     let lab = Lab::new(apk_repository);
-    let (client, said) = apk_client(&lab);
-    assert!(said.contains("apk: cached by") && said.contains("/v3.20/main"), "{said}");
+    let (client, output) = apk_client(&lab);
+    assert!(output.contains("apk: cached by") && output.contains("/v3.20/main"), "{output}");
     client.sh("apk update; apk add second; apk add --allow-untrusted first");
     assert_eq!(lab.fetched(), (0, 1));
-    let direct = |path: &str| lab.origin.seen(path).iter().filter(|seen| !seen.fields.contains_key("via")).count();
+    let direct = |path: &str| lab.origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count();
     assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 1, "nothing but HTTPS would protect it");
     client.sh("apk del first; printf '# For all runs\\nallow-untrusted' >/etc/apk/config; apk add first");
     assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 2, "the same by apk 3's file of options");
     // Programs that read apk's cache directly must work without the wrapper.
-    let said = client.sh("/usr/sbin/apk search nosuch; ls /var/cache/apk");
-    assert!(!said.contains("WARNING") && said.lines().count() == 1, "{said}");
+    let output = client.sh("/usr/sbin/apk search nosuch; ls /var/cache/apk");
+    assert!(!output.contains("WARNING") && output.lines().count() == 1, "{output}");
 }
 
 #[test]
@@ -496,9 +496,9 @@ fn apk_falls_back_when_the_node_dies_and_installs_nothing_twice() {
     let (client, _) = apk_client(&lab);
     client.sh("apk update");
     ask_instead(&client, dying_node(&lab, "second-1.0-r0.apk"));
-    let said = client.sh("apk add first second");
+    let output = client.sh("apk add first second");
     for package in ["first", "second"] {
-        assert_eq!(said.matches(&format!("Installing {package}")).count(), 1, "{said}");
+        assert_eq!(output.matches(&format!("Installing {package}")).count(), 1, "{output}");
     }
     assert_eq!(lab.fetched(), (1, 0));
 }
@@ -508,7 +508,7 @@ fn apk_falls_back_when_upstream_refuses_the_node() {
     let lab = Lab::new(apk_repository);
     let (client, _) = apk_client(&lab);
     let path = "/v3.20/main/x86_64/second-1.0-r0.apk";
-    lab.origin.put(path, lab.origin.page(path).with(Trouble::NotForNodes));
+    lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::NotForNodes));
     assert!(client.sh("apk update; apk add second").contains("Installing second"));
     assert_eq!(lab.fetched(), (1, 1));
 }
@@ -533,5 +533,5 @@ fn unresponsive_node_is_tried_once_per_run() {
     let (client, _) = apk_client(&lab);
     let silent = SilentNode::named_to(&client);
     client.sh("apk update; apk add first second");
-    assert_eq!((silent.asked(), lab.fetched()), (2, (1, 0)), "two runs");
+    assert_eq!((silent.connection_count(), lab.fetched()), (2, (1, 0)), "two runs");
 }

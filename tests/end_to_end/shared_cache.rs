@@ -1,9 +1,9 @@
 //! Tests `other = "rfc9111"`, which makes the node a shared HTTP cache. The assertions use the origin's request counts.
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, Connection, request};
+use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::{Node, flip_byte};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 const PAGE: &str = "/site/page.html";
 const FRESH: &str = "Cache-Control: max-age=600";
@@ -18,11 +18,11 @@ fn pair() -> (Origin, Node) {
 }
 
 fn page(text: &str, line: &str) -> Page {
-    Page::new(text.as_bytes().to_vec()).saying(line)
+    Page::new(text.as_bytes().to_vec()).with_header(line)
 }
 
-fn send(node: &Node, method: &str, url: &str, fields: &[&str]) -> Answer {
-    request(&node.address(), method, url, url.split('/').nth(2).unwrap(), fields)
+fn send(node: &Node, method: &str, url: &str, headers: &[&str]) -> Response {
+    request(&node.address(), method, url, url.split('/').nth(2).unwrap(), headers)
 }
 
 fn open(node: &Node, url: &str) -> Connection {
@@ -31,12 +31,12 @@ fn open(node: &Node, url: &str) -> Connection {
     connection
 }
 
-fn text(answer: &Answer) -> &str {
-    std::str::from_utf8(&answer.body).unwrap()
+fn text(response: &Response) -> &str {
+    std::str::from_utf8(&response.body).unwrap()
 }
 
-fn age(answer: &Answer) -> u64 {
-    answer.field("age").unwrap_or_else(|| panic!("{answer:?}")).parse().unwrap()
+fn age(response: &Response) -> u64 {
+    response.header("age").unwrap_or_else(|| panic!("{response:?}")).parse().unwrap()
 }
 
 /// Waits until `done` returns true. The test runner's timeout ends an endless wait.
@@ -47,39 +47,39 @@ fn wait_until(done: impl Fn() -> bool) {
 }
 
 /// Requests `path` `times` times and returns how many requests reached the origin.
-fn times_asked(origin: &Origin, node: &Node, path: &str, times: usize) -> usize {
-    let before = origin.seen(path).len();
+fn request_count(origin: &Origin, node: &Node, path: &str, times: usize) -> usize {
+    let before = origin.requests(path).len();
     for _ in 0..times {
         node.get(&origin.url(path));
     }
-    origin.seen(path).len() - before
+    origin.requests(path).len() - before
 }
 
 #[test]
 fn fresh_response_is_not_requested_again() {
     let (origin, mut node) = pair();
-    origin.put(PAGE, page("page", FRESH).saying("X-Any: 1").saying("Age: 7"));
+    origin.put(PAGE, page("page", FRESH).with_header("X-Any: 1").with_header("Age: 7"));
     let url = origin.url(PAGE);
     let first = node.get(&url);
-    assert_eq!((first.status, text(&first), first.field("x-any")), (200, "page", Some("1")));
-    assert!(first.field("cache-status").unwrap().contains("fwd=uri-miss; stored"), "{first:?}");
+    assert_eq!((first.status, text(&first), first.header("x-any")), (200, "page", Some("1")));
+    assert!(first.header("cache-status").unwrap().contains("fwd=uri-miss; stored"), "{first:?}");
     for _ in 0..3 {
         let again = node.get(&url);
-        assert_eq!((again.status, text(&again), again.field("x-any")), (200, "page", Some("1")));
-        assert!(again.field("cache-status").unwrap().starts_with("lab1; hit"), "{again:?}");
-        assert!(age(&again) >= 7 && again.field("date").is_some(), "{again:?}");
+        assert_eq!((again.status, text(&again), again.header("x-any")), (200, "page", Some("1")));
+        assert!(again.header("cache-status").unwrap().starts_with("lab1; hit"), "{again:?}");
+        assert!(age(&again) >= 7 && again.header("date").is_some(), "{again:?}");
     }
     // The response is still fresh after a restart.
     node.stop();
     node.run();
     assert_eq!(text(&node.get(&url)), "page");
-    assert_eq!(origin.seen(PAGE).len(), 1);
+    assert_eq!(origin.requests(PAGE).len(), 1);
     let lookup = node.command(&["lookup", &url]).output().unwrap();
     let words = String::from_utf8(lookup.stdout).unwrap();
     assert!(words.contains("serve it from the cache without contacting upstream"), "{words}");
     // An origin without a clock sends only an expiry date.
     origin.put("/expires", page("x", "Expires: Fri, 01 Jan 2100 00:00:00 GMT").without_validators());
-    assert_eq!(times_asked(&origin, &node, "/expires", 3), 1);
+    assert_eq!(request_count(&origin, &node, "/expires", 3), 1);
 }
 
 #[test]
@@ -94,73 +94,73 @@ fn uncacheable_response_is_not_stored() {
     for (i, line) in lines.iter().enumerate() {
         let path = format!("/{i}.html");
         origin.put(&path, page("mine", line));
-        assert_eq!(times_asked(&origin, &node, &path, 3), 3, "{line}");
+        assert_eq!(request_count(&origin, &node, &path, 3), 3, "{line}");
     }
     // This response is never fresh and cannot be revalidated.
     origin.put("/useless.html", page("x", "Cache-Control: no-cache").without_validators());
-    assert_eq!(times_asked(&origin, &node, "/useless.html", 3), 3);
+    assert_eq!(request_count(&origin, &node, "/useless.html", 3), 3);
     // The client forbids storing the response.
     origin.put(PAGE, page("page", FRESH));
     for _ in 0..2 {
         node.get_with(&origin.url(PAGE), &["Cache-Control: no-store"]);
     }
-    assert_eq!(origin.seen(PAGE).len(), 2);
+    assert_eq!(origin.requests(PAGE).len(), 2);
     assert!(node.objects().is_empty());
     // A public response is stored without its cookie and private headers. Only the first client receives those.
     let control = "Cache-Control: public, max-age=600, private=\"X-Token\", no-cache=\"X-Once\"";
-    let own = page("x", control).saying("Set-Cookie: a=b").saying("X-Token: 1").saying("X-Once: 1");
+    let own = page("x", control).with_header("Set-Cookie: a=b").with_header("X-Token: 1").with_header("X-Once: 1");
     origin.put("/public.html", own);
     for expected in [Some(()), None, None] {
-        let answer = node.get(&origin.url("/public.html"));
+        let response = node.get(&origin.url("/public.html"));
         for name in ["set-cookie", "x-token", "x-once"] {
-            assert_eq!(answer.field(name).map(|_| ()), expected, "{name}");
+            assert_eq!(response.header(name).map(|_| ()), expected, "{name}");
         }
     }
-    assert_eq!(origin.seen("/public.html").len(), 1);
+    assert_eq!(origin.requests("/public.html").len(), 1);
 }
 
 #[test]
 fn statuses_are_stored_with_their_headers() {
     let (origin, node) = pair();
-    origin.put("/moved", page("", FRESH).with_status(301).saying("Location: /elsewhere"));
+    origin.put("/moved", page("", FRESH).with_status(301).with_header("Location: /elsewhere"));
     origin.put("/gone", page("gone", FRESH).with_status(404));
-    origin.put("/found", Page::new(vec![]).with_status(302).saying("Location: /elsewhere"));
+    origin.put("/found", Page::new(vec![]).with_status(302).with_header("Location: /elsewhere"));
     node.get(&origin.url("/gone"));
     for _ in 0..3 {
         let moved = node.get(&origin.url("/moved"));
-        assert_eq!((moved.status, moved.field("location")), (301, Some("/elsewhere")));
+        assert_eq!((moved.status, moved.header("location")), (301, Some("/elsewhere")));
         // Ranges and preconditions do not apply to a cached error response.
         let since = "If-Modified-Since: Tue, 03 Jan 2023 03:04:05 GMT";
         let gone = node.get_with(&origin.url("/gone"), &["Range: bytes=0-1", since]);
         assert_eq!((gone.status, text(&gone)), (404, "gone"));
         assert_eq!(node.get(&origin.url("/found")).status, 302);
     }
-    let asked = |path| origin.seen(path).len();
+    let asked = |path| origin.requests(path).len();
     assert_eq!((asked("/moved"), asked("/gone"), asked("/found")), (1, 1, 3));
 }
 
 #[test]
 fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
     let (origin, node) = pair();
-    origin.put(PAGE, page("page", STALE).saying("X-Any: 1"));
+    origin.put(PAGE, page("page", STALE).with_header("X-Any: 1"));
     let url = origin.url(PAGE);
     node.get(&url);
-    origin.put(PAGE, page("page", FRESH).saying("X-Any: 2").saying("Content-Type: text/plain"));
+    origin.put(PAGE, page("page", FRESH).with_header("X-Any: 2").with_header("Content-Type: text/plain"));
     let validated = node.get(&url);
-    assert_eq!((validated.status, text(&validated), validated.field("x-any")), (200, "page", Some("2")));
-    let seen = origin.seen(PAGE);
-    assert!(seen[1].fields.contains_key("if-none-match") && seen[1].fields.contains_key("if-modified-since"));
+    assert_eq!((validated.status, text(&validated), validated.header("x-any")), (200, "page", Some("2")));
+    let seen = origin.requests(PAGE);
+    assert!(seen[1].headers.contains_key("if-none-match") && seen[1].headers.contains_key("if-modified-since"));
     assert_eq!((origin.sent(PAGE), seen.len()), (4, 2));
     // The response is now fresh and has the updated headers.
     let hit = node.get(&url);
-    assert_eq!((hit.field("x-any"), origin.seen(PAGE).len()), (Some("2"), 2));
+    assert_eq!((hit.header("x-any"), origin.requests(PAGE).len()), (Some("2"), 2));
     assert!(age(&hit) < 100, "{hit:?}");
     // A new version replaces the cached one.
     assert_eq!(node.get_with(&url, &["Cache-Control: no-cache"]).status, 200);
     origin.put(PAGE, page("another", FRESH));
     assert_eq!(text(&node.get_with(&url, &["Pragma: no-cache"])), "another");
     assert_eq!(text(&node.get(&url)), "another");
-    assert_eq!(origin.seen(PAGE).len(), 4);
+    assert_eq!(origin.requests(PAGE).len(), 4);
 }
 
 #[test]
@@ -172,27 +172,27 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
         node.get(&origin.url(&path));
         origin.put(&path, page("page", &format!("Cache-Control: {control}")));
         for _ in 0..3 {
-            let before = origin.seen(&path).len();
+            let before = origin.requests(&path).len();
             assert_eq!(text(&node.get(&origin.url(&path))), "page");
-            assert!(origin.seen(&path).len() > before, "{control}");
+            assert!(origin.requests(&path).len() > before, "{control}");
         }
     }
     // A response to a request with credentials is never served to other clients, even if it is marked public.
     for (path, control, asked) in [("/a", "max-age=600", 1), ("/b", "public, max-age=600", 0)] {
-        for fields in ["Authorization: Basic eDp5", "Cookie: u=bob"] {
+        for headers in ["Authorization: Basic eDp5", "Cookie: u=bob"] {
             let url = origin.url(path);
-            origin.put(path, page(fields, STALE));
+            origin.put(path, page(headers, STALE));
             node.get_with(&url, &["Cache-Control: no-cache"]);
             let (sent, line) = (origin.sent(path), format!("Cache-Control: {control}"));
-            origin.put(path, page(fields, &line).saying("X-User: bob"));
-            let bobs = node.get_with(&url, &[fields]);
-            assert_eq!((text(&bobs), bobs.field("x-user"), origin.sent(path)), (fields, Some("bob"), sent));
+            origin.put(path, page(headers, &line).with_header("X-User: bob"));
+            let bobs = node.get_with(&url, &[headers]);
+            assert_eq!((text(&bobs), bobs.header("x-user"), origin.sent(path)), (headers, Some("bob"), sent));
             assert!(age(&bobs) < 100, "{bobs:?}");
-            origin.put(path, page(fields, FRESH));
-            let before = origin.seen(path).len();
+            origin.put(path, page(headers, FRESH));
+            let before = origin.requests(path).len();
             let others = node.get(&url);
-            assert_eq!((text(&others), others.field("x-user")), (fields, None));
-            assert_eq!(origin.seen(path).len() - before, asked, "{path} {fields}");
+            assert_eq!((text(&others), others.header("x-user")), (headers, None));
+            assert_eq!(origin.requests(path).len() - before, asked, "{path} {headers}");
         }
     }
 }
@@ -202,11 +202,11 @@ fn variants_are_distinguished_and_bounded() {
     let (origin, node) = pair();
     let url = origin.url(PAGE);
     let get = |coding: &str, language: &str| {
-        let fields = [format!("Accept-Encoding: {coding}"), format!("Accept-Language: {language}")];
-        let fields: Vec<_> = fields.iter().map(String::as_str).collect();
-        node.get_with(&url, &fields)
+        let headers = [format!("Accept-Encoding: {coding}"), format!("Accept-Language: {language}")];
+        let headers: Vec<_> = headers.iter().map(String::as_str).collect();
+        node.get_with(&url, &headers)
     };
-    let put = |text: &str, vary: &str| origin.put(PAGE, page(text, FRESH).saying(vary));
+    let put = |text: &str, vary: &str| origin.put(PAGE, page(text, FRESH).with_header(vary));
     put("gzipped", "Vary: Accept-Encoding");
     assert_eq!(text(&get("gzip, br", "de")), "gzipped");
     put("plain", "Vary: Accept-Encoding");
@@ -215,42 +215,42 @@ fn variants_are_distinguished_and_bounded() {
         assert_eq!(text(&get("BR,gzip", language)), "gzipped");
         assert_eq!(text(&get("identity", language)), "plain");
     }
-    assert_eq!(origin.seen(PAGE).len(), 2);
+    assert_eq!(origin.requests(PAGE).len(), 2);
     // When `Vary` gains another header, all variants are fetched again.
     put("gallisch", "Vary: Accept-Encoding, Accept-Language");
     assert_eq!(text(&get("zstd", "fr")), "gallisch");
     put("Germanic", "Vary: Accept-Encoding, Accept-Language");
     assert_eq!(text(&get("gzip, br", "de")), "Germanic");
     assert_eq!((text(&get("zstd", "fr")), text(&get("gzip, br", "de"))), ("gallisch", "Germanic"));
-    assert_eq!(origin.seen(PAGE).len(), 4);
+    assert_eq!(origin.requests(PAGE).len(), 4);
     // When the variant limit is exceeded, the oldest variants are evicted.
     put("many", "Vary: Accept-Encoding");
     for i in 0..20 {
         get(&format!("coding-{i}"), "de");
     }
-    let before = origin.seen(PAGE).len();
+    let before = origin.requests(PAGE).len();
     get("coding-19", "de");
-    assert_eq!(origin.seen(PAGE).len(), before);
+    assert_eq!(origin.requests(PAGE).len(), before);
     get("coding-0", "de");
-    assert_eq!(origin.seen(PAGE).len(), before + 1);
+    assert_eq!(origin.requests(PAGE).len(), before + 1);
     // Even without `Vary`, encoded content is not served to a client that does not accept the encoding.
-    origin.put("/coded", page("\x1f", FRESH).saying("Content-Encoding: gzip"));
+    origin.put("/coded", page("\x1f", FRESH).with_header("Content-Encoding: gzip"));
     node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
     node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
-    assert_eq!(origin.seen("/coded").len(), 1);
+    assert_eq!(origin.requests("/coded").len(), 1);
     node.get(&origin.url("/coded"));
-    assert_eq!(origin.seen("/coded").len(), 2);
+    assert_eq!(origin.requests("/coded").len(), 2);
 }
 
 #[test]
 fn conditional_and_range_requests_are_served_from_the_cache() {
     let (origin, node) = pair();
     let body = content(1, 300_000);
-    origin.put(PAGE, Page::new(body.clone()).saying(FRESH));
+    origin.put(PAGE, Page::new(body.clone()).with_header(FRESH));
     let url = origin.url(PAGE);
     let first = node.get(&url);
-    let tag = first.field("etag").unwrap().to_owned();
-    let status = |fields: &[&str]| node.get_with(&url, fields).status;
+    let tag = first.header("etag").unwrap().to_owned();
+    let status = |headers: &[&str]| node.get_with(&url, headers).status;
     assert_eq!(status(&[&format!("If-None-Match: {tag}")]), 304);
     assert_eq!(status(&["If-None-Match: \"x\"", &format!("If-None-Match: \"y\", {tag}")]), 304);
     assert_eq!(status(&["If-None-Match: \"x\""]), 200);
@@ -259,21 +259,21 @@ fn conditional_and_range_requests_are_served_from_the_cache() {
     assert_eq!(status(&["Range: bytes=300000-"]), 416);
     let part = node.get_with(&url, &["Range: bytes=100-199", &format!("If-Range: {tag}")]);
     assert_eq!((part.status, &part.body[..]), (206, &body[100..200]));
-    assert_eq!(part.field("content-range"), Some("bytes 100-199/300000"));
+    assert_eq!(part.header("content-range"), Some("bytes 100-199/300000"));
     assert!(node.get_with(&url, &["Range: bytes=100-199", "If-Range: \"x\""]).body == body);
     let head = send(&node, "HEAD", &url, &["Range: bytes=0-1"]);
-    assert_eq!((head.status, head.field("content-length"), head.field("etag")), (200, Some("300000"), Some(&*tag)));
-    assert_eq!(origin.seen(PAGE).len(), 1);
+    assert_eq!((head.status, head.header("content-length"), head.header("etag")), (200, Some("300000"), Some(&*tag)));
+    assert_eq!(origin.requests(PAGE).len(), 1);
     // On a miss, a range request fetches the whole file only if the range covers all of it.
-    origin.put("/big", Page::new(body.clone()).saying(FRESH));
+    origin.put("/big", Page::new(body.clone()).with_header(FRESH));
     let url = origin.url("/big");
     assert_eq!(node.get_with(&url, &["Range: bytes=5-9"]).body, body[5..10]);
     assert_eq!((origin.sent("/big"), node.objects().len()), (5, 1));
-    assert_eq!(send(&node, "HEAD", &url, &[]).field("content-length"), Some("300000"));
+    assert_eq!(send(&node, "HEAD", &url, &[]).header("content-length"), Some("300000"));
     let whole = node.get_with(&url, &["Range: bytes=0-"]);
     assert_eq!((whole.status, whole.body == body), (206, true));
     assert!(node.get_with(&url, &["Range: bytes=5-9"]).body == body[5..10]);
-    assert_eq!(origin.seen("/big").len(), 3);
+    assert_eq!(origin.requests("/big").len(), 3);
 }
 
 #[test]
@@ -281,10 +281,10 @@ fn preconditions_apply_to_unshareable_responses() {
     let (origin, node) = pair();
     origin.put(PAGE, page("page", STALE));
     let url = origin.url(PAGE);
-    let condition = format!("If-Match: {}", node.get(&url).field("etag").unwrap());
+    let condition = format!("If-Match: {}", node.get(&url).header("etag").unwrap());
     origin.put(PAGE, page("another", "Cache-Control: no-store"));
     node.get_with(&url, &[&condition]);
-    assert_eq!(origin.seen(PAGE).last().unwrap().fields.get("if-match"), Some(&condition[10..].to_owned()));
+    assert_eq!(origin.requests(PAGE).last().unwrap().headers.get("if-match"), Some(&condition[10..].to_owned()));
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn contradicting_head_response_invalidates_the_cached_copy() {
     let url = origin.url(PAGE);
     node.get(&url);
     origin.put(PAGE, page("another", FRESH));
-    assert_eq!(send(&node, "HEAD", &url, &[]).field("content-length"), Some("7"));
+    assert_eq!(send(&node, "HEAD", &url, &[]).header("content-length"), Some("7"));
     origin.set_down(true);
     assert_eq!(node.get(&url).status, 502);
 }
@@ -304,23 +304,23 @@ fn unsafe_method_invalidates_the_cached_copy() {
     let (origin, node) = pair();
     let paths = ["/form", "/list", "/list-of-all", "/kept"];
     for path in paths {
-        origin.put(path, page("old", FRESH).saying("Vary: Accept-Language"));
-        assert_eq!(times_asked(&origin, &node, path, 2), 1);
+        origin.put(path, page("old", FRESH).with_header("Vary: Accept-Language"));
+        assert_eq!(request_count(&origin, &node, path, 2), 1);
         for language in ["de", "en"] {
             node.get_with(&origin.url(path), &[&format!("Accept-Language: {language}")]);
         }
     }
     let locations = format!("Location: /list\r\nContent-Location: {}", origin.url("/list-of-all"));
-    origin.put("/form", page("new", FRESH).saying(&locations));
+    origin.put("/form", page("new", FRESH).with_header(&locations));
     let posted = send(&node, "POST", &origin.url("/form"), &["Content-Length: 3\r\n\r\nabc"]);
     assert_eq!(posted.status, 201);
     for (path, asked) in paths.into_iter().zip([1, 1, 1, 0]) {
-        let before = origin.seen(path).len();
+        let before = origin.requests(path).len();
         node.get_with(&origin.url(path), &["Accept-Language: de"]);
-        assert_eq!(origin.seen(path).len() - before, asked, "{path}");
+        assert_eq!(origin.requests(path).len() - before, asked, "{path}");
     }
     // Failed requests and safe methods do not invalidate the cached copy.
-    origin.put("/kept", page("x", FRESH).with(Trouble::Status(409)));
+    origin.put("/kept", page("x", FRESH).with_misbehaviour(Misbehaviour::Status(409)));
     assert_eq!(send(&node, "PUT", &origin.url("/kept"), &["Content-Length: 3\r\n\r\nabc"]).status, 409);
     assert_eq!(send(&node, "OPTIONS", &origin.url("/kept"), &[]).status, 409);
     assert_eq!(text(&node.get_with(&origin.url("/kept"), &["Accept-Language: de"])), "old");
@@ -345,24 +345,28 @@ fn package_changed_through_the_node_is_requested_again() {
 #[test]
 fn response_overtaken_by_a_change_is_not_stored() {
     let (old, new) = (content(1, 200_000), content(2, 200_000));
-    for trouble in [Trouble::StallAt(100_000), Trouble::Mute] {
+    for failure in [Misbehaviour::StallAt(100_000), Misbehaviour::NoResponse] {
         let (origin, node) = pair();
         let url = origin.url(PAGE);
-        origin.put(PAGE, Page::new(old.clone()).saying(FRESH).with(trouble.clone()));
+        origin.put(PAGE, Page::new(old.clone()).with_header(FRESH).with_misbehaviour(failure.clone()));
         let mut first = open(&node, &url);
-        wait_until(|| !origin.seen(PAGE).is_empty());
-        if trouble != Trouble::Mute {
-            assert_eq!(first.head().unwrap().0, 200);
+        wait_until(|| !origin.requests(PAGE).is_empty());
+        if failure != Misbehaviour::NoResponse {
+            assert_eq!(first.read_head().unwrap().0, 200);
         }
-        origin.put(PAGE, Page::new(new.clone()).saying(FRESH));
+        origin.put(PAGE, Page::new(new.clone()).with_header(FRESH));
         assert_eq!(send(&node, "POST", &url, &["Content-Length: 3\r\n\r\nabc"]).status, 201);
         origin.release();
-        let got = if trouble == Trouble::Mute { first.answer(false).unwrap().body } else { first.read(old.len()) };
+        let got = if failure == Misbehaviour::NoResponse {
+            first.read_response(false).unwrap().body
+        } else {
+            first.read(old.len())
+        };
         assert!(got == old, "who had asked before gets the old version whole: {} bytes", got.len());
         for _ in 0..2 {
             assert!(node.get(&url).body == new);
         }
-        assert_eq!(origin.seen(PAGE).iter().filter(|seen| seen.method == "GET").count(), 2);
+        assert_eq!(origin.requests(PAGE).iter().filter(|seen| seen.method == "GET").count(), 2);
     }
 }
 
@@ -381,12 +385,12 @@ fn upstream_error_serves_stale_content_only_where_permitted() {
     for (name, control) in pages {
         origin.put(&path(name), page(name, &format!("Cache-Control: {control}\r\nAge: 100")));
         ask(name);
-        origin.put(&path(name), page(name, "").with(Trouble::Status(503)));
+        origin.put(&path(name), page(name, "").with_misbehaviour(Misbehaviour::Status(503)));
     }
     for (name, status) in [("silent", 503), ("granted", 200), ("spent", 503), ("strict", 503), ("shared", 503)] {
-        let answer = ask(name);
-        assert_eq!(answer.status, status, "{name}");
-        assert!(status != 200 || age(&answer) >= 100 && text(&answer) == name, "{answer:?}");
+        let response = ask(name);
+        assert_eq!(response.status, status, "{name}");
+        assert!(status != 200 || age(&response) >= 100 && text(&response) == name, "{response:?}");
     }
     origin.set_down(true);
     for (name, status) in [("silent", 200), ("granted", 200), ("spent", 502), ("strict", 502), ("shared", 502)] {
@@ -402,15 +406,15 @@ fn stale_while_revalidate_revalidates_in_the_background() {
         let path = format!("/{len}");
         let url = origin.url(&path);
         let line = "Cache-Control: max-age=60, stale-while-revalidate=600\r\nAge: 100";
-        origin.put(&path, Page::new(old.clone()).saying(line));
+        origin.put(&path, Page::new(old.clone()).with_header(line));
         assert!(node.get(&url).body == old);
-        origin.put(&path, Page::new(new.clone()).saying(FRESH));
+        origin.put(&path, Page::new(new.clone()).with_header(FRESH));
         let stale = node.get(&url);
         assert!(stale.body == old && age(&stale) >= 100);
         // The new version is downloaded in the background, without delaying any client.
         wait_until(|| node.get(&url).body == new);
         assert!(node.get(&url).body == new);
-        assert_eq!(origin.seen(&path).len(), 2);
+        assert_eq!(origin.requests(&path).len(), 2);
     }
 }
 
@@ -420,11 +424,11 @@ fn only_if_cached_never_contacts_upstream() {
     origin.put(PAGE, page("page", FRESH));
     let url = origin.url(PAGE);
     let only = ["Cache-Control: only-if-cached"];
-    assert_eq!((node.get_with(&url, &only).status, origin.seen(PAGE).len()), (504, 0));
+    assert_eq!((node.get_with(&url, &only).status, origin.requests(PAGE).len()), (504, 0));
     node.get(&url);
     assert_eq!(node.get_with(&url, &only).status, 200);
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached, no-cache"]).status, 504);
-    assert_eq!(origin.seen(PAGE).len(), 1);
+    assert_eq!(origin.requests(PAGE).len(), 1);
 }
 
 #[test]
@@ -432,30 +436,30 @@ fn hop_by_hop_headers_are_not_forwarded() {
     let (origin, node) = pair();
     origin.put(
         PAGE,
-        page("page", FRESH).saying(
+        page("page", FRESH).with_header(
             "Connection: keep-alive, X-Hop, Vary\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\nVary: Accept-Language",
         ),
     );
     let url = origin.url(PAGE);
     for _ in 0..2 {
-        let answer = node.get_with(&url, &["Connection: X-Mine", "X-Mine: 1", "Accept-Language: de"]);
-        assert_eq!((answer.field("x-hop"), answer.field("keep-alive")), (None, None));
-        assert_eq!(answer.field("vary"), Some("Accept-Language"), "what makes it less reusable stays");
+        let response = node.get_with(&url, &["Connection: X-Mine", "X-Mine: 1", "Accept-Language: de"]);
+        assert_eq!((response.header("x-hop"), response.header("keep-alive")), (None, None));
+        assert_eq!(response.header("vary"), Some("Accept-Language"), "what makes it less reusable stays");
     }
-    assert_eq!(origin.seen(PAGE).len(), 1);
-    assert!(!origin.seen(PAGE)[0].fields.contains_key("x-mine"));
+    assert_eq!(origin.requests(PAGE).len(), 1);
+    assert!(!origin.requests(PAGE)[0].headers.contains_key("x-mine"));
 }
 
 #[test]
 fn credentials_are_not_shared() {
     let (origin, node) = pair();
     let (login, cookie) = (["Authorization: Basic eDp5"], ["Cookie: a=b"]);
-    let count = |path: &str, fields: &[&str]| {
-        let before = origin.seen(path).len();
+    let count = |path: &str, headers: &[&str]| {
+        let before = origin.requests(path).len();
         for _ in 0..2 {
-            assert_eq!(node.get_with(&origin.url(path), fields).status, 200);
+            assert_eq!(node.get_with(&origin.url(path), headers).status, 200);
         }
-        origin.seen(path).len() - before
+        origin.requests(path).len() - before
     };
     origin.put("/a", page("a", FRESH));
     assert_eq!((count("/a", &login), count("/a", &cookie)), (2, 2));
@@ -466,7 +470,7 @@ fn credentials_are_not_shared() {
     assert_eq!((count("/a", &login), origin.sent("/a")), (2, before), "it is asked whether it is theirs, too");
     origin.put("/public", page("p", "Cache-Control: public, max-age=600"));
     assert_eq!((count("/public", &login), count("/public", &cookie), count("/public", &[])), (1, 0, 0));
-    assert_eq!(origin.seen("/public")[0].fields["authorization"], "Basic eDp5");
+    assert_eq!(origin.requests("/public")[0].headers["authorization"], "Basic eDp5");
 }
 
 #[test]
@@ -475,11 +479,11 @@ fn unkeyed_headers_cannot_poison_the_cache() {
     origin.put(PAGE, page("made for evil.example.org", FRESH));
     let url = origin.url(PAGE);
     node.get_with(&url, &["X-Forwarded-Host: evil.example.org"]);
-    assert_eq!(origin.seen(PAGE)[0].fields["x-forwarded-host"], "evil.example.org", "it is passed on");
+    assert_eq!(origin.requests(PAGE)[0].headers["x-forwarded-host"], "evil.example.org", "it is passed on");
     origin.put(PAGE, page("right", FRESH));
     assert_eq!(text(&node.get(&url)), "right");
     assert_eq!(text(&node.get_with(&url, &["X-Forwarded-Host: evil.example.org"])), "right");
-    assert_eq!(origin.seen(PAGE).len(), 2);
+    assert_eq!(origin.requests(PAGE).len(), 2);
 }
 
 #[test]
@@ -491,10 +495,10 @@ fn tool_specific_headers_do_not_prevent_caching() {
     for command in ["install", "ci", "install"] {
         assert_eq!(text(&get(command)), "for all");
     }
-    assert_eq!(origin.seen(PAGE).len(), 1);
-    assert_eq!(origin.seen(PAGE)[0].fields["npm-command"], "install");
+    assert_eq!(origin.requests(PAGE).len(), 1);
+    assert_eq!(origin.requests(PAGE)[0].headers["npm-command"], "install");
     // If these headers affect the response, the origin lists them in `Vary`.
-    let varying = |text: &str| origin.put(PAGE, page(text, FRESH).saying("Vary: Npm-Command"));
+    let varying = |text: &str| origin.put(PAGE, page(text, FRESH).with_header("Vary: Npm-Command"));
     varying("to install");
     assert_eq!(text(&node.get_with(&url, &["Npm-Command: install", "Cache-Control: no-cache"])), "to install");
     varying("for a build");
@@ -505,18 +509,19 @@ fn tool_specific_headers_do_not_prevent_caching() {
 fn concurrent_clients_share_one_origin_request() {
     let (origin, node) = pair();
     let body = content(1, 3_000_000);
-    origin.put("/a.iso", Page::new(body.clone()).saying(FRESH).with(Trouble::StallAt(1_000_000)));
+    origin
+        .put("/a.iso", Page::new(body.clone()).with_header(FRESH).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let url = origin.url("/a.iso");
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..24).map(|_| scope.spawn(|| node.get(&url))).collect();
         wait_until(|| node.status()["flights"][0]["readers"] == 24);
         origin.release();
         for client in clients {
-            let answer = client.join().unwrap();
-            assert!(answer.complete && answer.body == body);
+            let response = client.join().unwrap();
+            assert!(response.complete && response.body == body);
         }
     });
-    assert_eq!((origin.sent("/a.iso"), origin.seen("/a.iso").len()), (body.len(), 1));
+    assert_eq!((origin.sent("/a.iso"), origin.requests("/a.iso").len()), (body.len(), 1));
 }
 
 #[test]
@@ -528,18 +533,18 @@ fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
             origin.put(PAGE, page("page", line));
             node.get(&url);
         }
-        let asked = origin.seen(PAGE).len();
-        origin.put(PAGE, page("page", FRESH).with(Trouble::Mute));
+        let asked = origin.requests(PAGE).len();
+        origin.put(PAGE, page("page", FRESH).with_misbehaviour(Misbehaviour::NoResponse));
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..8).map(|_| scope.spawn(|| node.get(&url))).collect();
-            wait_until(|| origin.seen(PAGE).len() > asked);
+            wait_until(|| origin.requests(PAGE).len() > asked);
             origin.release();
-            let answers: Vec<_> = clients.into_iter().map(|client| client.join().unwrap()).collect();
-            assert!(answers.iter().all(|answer| text(answer) == "page"));
-            let first = answers.iter().filter(|a| a.field("cache-status").unwrap().contains(outcome)).count();
-            assert!(before.is_none() || first > 0, "{answers:?}");
+            let responses: Vec<_> = clients.into_iter().map(|client| client.join().unwrap()).collect();
+            assert!(responses.iter().all(|response| text(response) == "page"));
+            let first = responses.iter().filter(|a| a.header("cache-status").unwrap().contains(outcome)).count();
+            assert!(before.is_none() || first > 0, "{responses:?}");
         });
-        assert_eq!(origin.seen(PAGE).len(), asked + 1);
+        assert_eq!(origin.requests(PAGE).len(), asked + 1);
     }
 }
 
@@ -547,18 +552,18 @@ fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
 fn clients_do_not_wait_for_an_unshareable_response() {
     let (origin, node) = pair();
     let private = "Cache-Control: private";
-    for trouble in [Trouble::StallAt(2), Trouble::Mute] {
-        let path = format!("/{trouble:?}");
+    for failure in [Misbehaviour::StallAt(2), Misbehaviour::NoResponse] {
+        let path = format!("/{failure:?}");
         let url = origin.url(&path);
-        origin.put(&path, page("first", private).with(trouble));
+        origin.put(&path, page("first", private).with_misbehaviour(failure));
         let first = open(&node, &url);
-        wait_until(|| !origin.seen(&path).is_empty());
+        wait_until(|| !origin.requests(&path).is_empty());
         origin.put(&path, page("second", private));
         // The first request remains stalled until these requests have completed.
         for _ in 0..3 {
             assert_eq!(text(&node.get(&url)), "second");
         }
-        assert_eq!(origin.seen(&path).len(), 4);
+        assert_eq!(origin.requests(&path).len(), 4);
         drop(first);
     }
 }
@@ -567,34 +572,34 @@ fn clients_do_not_wait_for_an_unshareable_response() {
 fn interrupted_download_resumes_with_the_original_request() {
     let (origin, mut node) = pair();
     let body = content(1, 30_000_000);
-    let page = Page::new(body.clone()).saying(FRESH).saying("Vary: Accept-Language");
+    let page = Page::new(body.clone()).with_header(FRESH).with_header("Vary: Accept-Language");
     // After an interruption, the rest is requested with the same headers.
-    origin.put("/cut.iso", page.clone().with(Trouble::CutAt(3_000_000, 1)));
+    origin.put("/cut.iso", page.clone().with_misbehaviour(Misbehaviour::CutAt(3_000_000, 1)));
     let german = ["Accept-Language: de"];
-    let answer = node.get_with(&origin.url("/cut.iso"), &german);
-    assert!(answer.complete && answer.body == body);
-    let seen = origin.seen("/cut.iso");
+    let response = node.get_with(&origin.url("/cut.iso"), &german);
+    assert!(response.complete && response.body == body);
+    let seen = origin.requests("/cut.iso");
     assert_eq!((seen.len(), origin.sent("/cut.iso")), (2, body.len()));
-    assert!(seen[1].fields.contains_key("if-range") && seen[1].fields["accept-language"] == "de", "{seen:?}");
+    assert!(seen[1].headers.contains_key("if-range") && seen[1].headers["accept-language"] == "de", "{seen:?}");
     // After a restart, the next request resumes the download if the version is unchanged.
     for (path, same) in [("/stopped.iso", true), ("/changed.iso", false)] {
-        origin.put(path, page.clone().with(Trouble::StallAt(20_000_000)));
+        origin.put(path, page.clone().with_misbehaviour(Misbehaviour::StallAt(20_000_000)));
         let mut client = Connection::open(&node.address());
         let (url, host) = (origin.url(path), origin.address());
         client.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\nAccept-Language: de\r\n\r\n"));
-        client.head().unwrap();
+        client.read_head().unwrap();
         assert!(client.read(20_000_000) == body[..20_000_000]);
         drop(client);
         node.stop();
         let now = if same { body.clone() } else { content(2, 30_000_000) };
-        origin.put(path, Page::new(now.clone()).saying(FRESH).saying("Vary: Accept-Language"));
+        origin.put(path, Page::new(now.clone()).with_header(FRESH).with_header("Vary: Accept-Language"));
         node.run();
         let before = origin.sent(path);
         assert!(node.get_with(&url, &german).body == now);
-        assert!(origin.seen(path).last().unwrap().fields.contains_key("range"));
+        assert!(origin.requests(path).last().unwrap().headers.contains_key("range"));
         assert_eq!(origin.sent(path) - before < 15_000_000, same);
         assert!(node.get_with(&url, &german).body == now);
-        assert_eq!(origin.seen(path).len(), 2);
+        assert_eq!(origin.requests(path).len(), 2);
     }
     origin.release();
 }
@@ -603,12 +608,12 @@ fn interrupted_download_resumes_with_the_original_request() {
 fn content_corrupted_on_disk_is_never_served() {
     let (origin, mut node) = pair();
     let body = content(1, 2_000_000);
-    origin.put("/a.iso", Page::new(body.clone()).saying(FRESH));
+    origin.put("/a.iso", Page::new(body.clone()).with_header(FRESH));
     assert!(node.get(&origin.url("/a.iso")).body == body);
     node.stop();
     flip_byte(&node.objects()[0], 1_500_000);
     node.run();
     let healed = node.get(&origin.url("/a.iso"));
     assert!(healed.complete && healed.body == body);
-    assert_eq!(origin.seen("/a.iso").len(), 2);
+    assert_eq!(origin.requests("/a.iso").len(), 2);
 }

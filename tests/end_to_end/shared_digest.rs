@@ -3,22 +3,22 @@
 use std::thread;
 
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 
 use super::site::site_at;
 
 /// Requests a file from a server with this trouble, and then the same content from a healthy server at the last node.
-fn assert_healthy_server_delivers(trouble: Trouble, nodes: usize) {
+fn assert_healthy_server_delivers(failure: Misbehaviour, nodes: usize) {
     let (failing, healthy, body) = (Origin::start(), Origin::start(), content(1, 500_000));
     let site = site_at(nodes, &[failing.address(), healthy.address()]);
     let (first, second): (&Node, &Node) = (&site[0], &site[nodes - 1]);
     let path = format!("/d/dists/stable/main/by-hash/SHA256/{}", sha256(&body));
-    failing.put(&path, Page::new(body.clone()).with(trouble));
+    failing.put(&path, Page::new(body.clone()).with_misbehaviour(failure));
     healthy.put(&path, Page::new(body.clone()));
     thread::scope(|scope| {
         scope.spawn(|| first.get(&failing.url(&path)));
-        first.wait_for(|| !failing.seen(&path).is_empty());
+        first.wait_for(|| !failing.requests(&path).is_empty());
         let response = second.get(&healthy.url(&path));
         failing.release();
         assert!(response.complete && response.body == body, "{} with {} bytes", response.status, response.body.len());
@@ -29,25 +29,25 @@ fn assert_healthy_server_delivers(trouble: Trouble, nodes: usize) {
 /// Returns the offset at which the node has resumed, or 0.
 fn already_received(origin: &Origin, path: &str) -> usize {
     let start = |range: &str| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok();
-    origin.seen(path).first().and_then(|request| start(request.fields.get("range")?)).unwrap_or(0)
+    origin.requests(path).first().and_then(|request| start(request.headers.get("range")?)).unwrap_or(0)
 }
 
 #[test]
 fn silent_server_does_not_block_a_request_to_another() {
-    assert_healthy_server_delivers(Trouble::Mute, 1);
+    assert_healthy_server_delivers(Misbehaviour::NoResponse, 1);
 }
 
 #[test]
 fn silent_server_does_not_block_a_request_at_a_peer() {
-    assert_healthy_server_delivers(Trouble::Mute, 2);
+    assert_healthy_server_delivers(Misbehaviour::NoResponse, 2);
 }
 
 #[test]
 fn stalled_download_is_continued_from_the_joiners_server() {
-    assert_healthy_server_delivers(Trouble::StallAt(200_000), 1);
+    assert_healthy_server_delivers(Misbehaviour::StallAt(200_000), 1);
 }
 
 #[test]
 fn stalled_download_at_a_peer_is_continued_from_the_joiners_server() {
-    assert_healthy_server_delivers(Trouble::StallAt(200_000), 2);
+    assert_healthy_server_delivers(Misbehaviour::StallAt(200_000), 2);
 }

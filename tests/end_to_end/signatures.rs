@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256;
 
 use super::clients::run;
@@ -37,13 +37,13 @@ fn published(origin: &Origin, path: &str) -> Vec<u8> {
 }
 
 /// Changes the year in a signed text, which invalidates the signature.
-fn bent(mut signed: Vec<u8>) -> Vec<u8> {
+fn tampered(mut signed: Vec<u8>) -> Vec<u8> {
     let at = signed.windows(4).position(|window| window == b"2025").unwrap();
     signed[at] = b'3';
     signed
 }
 
-fn get(node: &Node, origin: &Origin, path: &str) -> Answer {
+fn get(node: &Node, origin: &Origin, path: &str) -> Response {
     node.get_with(&origin.url(path), &["Cache-Control: max-age=0"])
 }
 
@@ -61,12 +61,12 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
     assert_eq!((good.status, &good.body), (200, &published(&origin, IN_RELEASE)));
 
     let more = [b"Origin: somebody else\n".to_vec(), signed(3, &key)].concat();
-    for bad in [signed(3, &stranger), more, bent(signed(3, &key)), release(3).into_bytes()] {
+    for bad in [signed(3, &stranger), more, tampered(signed(3, &key)), release(3).into_bytes()] {
         put(&origin, IN_RELEASE, 3, bad);
-        let answer = get(&node, &origin, IN_RELEASE);
-        assert_eq!((answer.status, &answer.body), (200, &good.body), "the last good one stays");
+        let response = get(&node, &origin, IN_RELEASE);
+        assert_eq!((response.status, &response.body), (200, &good.body), "the last good one stays");
     }
-    let errors = node.ask("GET", "/-/api/health", &node.address(), &[]).body;
+    let errors = node.request("GET", "/-/api/health", &node.address(), &[]).body;
     assert!(String::from_utf8(errors).unwrap().contains("signature"), "the mirror is reported");
     put(&origin, IN_RELEASE, 4, signed(4, &key));
     assert_eq!(get(&node, &origin, IN_RELEASE).body, published(&origin, IN_RELEASE));
@@ -89,8 +89,8 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
     node.run();
     let doctor = || {
         let examined = node.doctor();
-        let said = String::from_utf8_lossy(&examined.stdout).into_owned();
-        said.lines().find(|line| line.contains("keyring")).expect("a line on the keyring").to_owned()
+        let output = String::from_utf8_lossy(&examined.stdout).into_owned();
+        output.lines().find(|line| line.contains("keyring")).expect("a line on the keyring").to_owned()
     };
     assert!(doctor().contains("neither gpgv nor sqv is installed"));
     for (day, program) in [(2, "gpgv"), (4, "sqv")] {
@@ -101,7 +101,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
         put(&origin, IN_RELEASE, day, key.clear_sign(&text));
         let good = get(&node, &origin, IN_RELEASE);
         assert_eq!((good.status, &good.body), (200, &published(&origin, IN_RELEASE)), "{program}");
-        for bad in [stranger.clear_sign(&release(day + 1)), bent(key.clear_sign(&text))] {
+        for bad in [stranger.clear_sign(&release(day + 1)), tampered(key.clear_sign(&text))] {
             put(&origin, IN_RELEASE, day + 1, bad);
             assert_eq!(get(&node, &origin, IN_RELEASE).body, good.body, "{program}: the last good one stays");
         }
@@ -185,7 +185,7 @@ fn client_gets_the_signature_that_matches_its_metadata() {
         let host = origin.address();
         connection
             .send(&format!("GET http://{host}{path} HTTP/1.1\r\nHost: {host}\r\nCache-Control: max-age=0\r\n\r\n"));
-        connection.answer(false).unwrap().body
+        connection.read_response(false).unwrap().body
     };
     let mut clients = [Connection::open(&node.address()), Connection::open(&node.address())];
     assert_eq!(ask(&mut clients[0], REPOMD), root(1).into_bytes());
@@ -217,15 +217,15 @@ fn signature_published_after_its_metadata_is_fetched() {
     assert_eq!(both(), published());
 
     put(&origin, RELEASE, 5, release(5));
-    origin.put(&beside, Page::new(b"<html>busy".to_vec()).saying("Content-Type: text/html"));
+    origin.put(&beside, Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html"));
     both();
     put(&origin, &beside, 5, "of 5");
     assert_eq!(both(), published(), "a web page is no signature");
     let purged = node.command(&["purge", &origin.url(&beside)]).output().unwrap();
     assert!(purged.status.success());
-    let asked = origin.seen(&beside).len();
+    let asked = origin.requests(&beside).len();
     assert_eq!(both(), published());
-    assert_eq!(origin.seen(&beside).len(), asked + 1, "it has been forgotten under all its names");
+    assert_eq!(origin.requests(&beside).len(), asked + 1, "it has been forgotten under all its names");
 }
 
 #[test]
@@ -233,9 +233,9 @@ fn missing_keyring_is_reported() {
     let origin = Origin::start();
     put(&origin, IN_RELEASE, 1, "x");
     let node = node(&origin, Path::new("/nonexistent/keys.gpg"));
-    let answer = get(&node, &origin, IN_RELEASE);
-    let text = String::from_utf8_lossy(&answer.body).into_owned();
-    assert!(answer.status == 502 && text.contains("/nonexistent/keys.gpg"), "{text}");
+    let response = get(&node, &origin, IN_RELEASE);
+    let text = String::from_utf8_lossy(&response.body).into_owned();
+    assert!(response.status == 502 && text.contains("/nonexistent/keys.gpg"), "{text}");
     // The node cannot verify Alpine's signatures, which use a different format.
     put(&origin, "/d/v3/main/x86_64/APKINDEX.tar.gz", 1, "x");
     assert_eq!(get(&node, &origin, "/d/v3/main/x86_64/APKINDEX.tar.gz").status, 502);
@@ -255,11 +255,11 @@ fn partial_signature_is_not_served_to_other_clients() {
     both();
     // The signature is served without a `Content-Length`.
     put(&origin, RELEASE, 2, release(2));
-    origin.put(&beside, Page::new(b"signature".to_vec()).with(Trouble::NoLength));
+    origin.put(&beside, Page::new(b"signature".to_vec()).with_misbehaviour(Misbehaviour::NoLength));
     assert_eq!(both(), [release(2).into_bytes(), b"signature".to_vec()], "what a client gets without the node");
     origin.set_down(true);
-    let answer = get(&node, &origin, &beside);
-    assert_ne!((answer.status, answer.body), (200, b"signature".to_vec()));
+    let response = get(&node, &origin, &beside);
+    assert_ne!((response.status, response.body), (200, b"signature".to_vec()));
     origin.set_down(false);
     put(&origin, &beside, 2, "signature of 2");
     assert_eq!(both()[1], b"signature of 2");

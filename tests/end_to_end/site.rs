@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
-use crate::liar::Liar;
+use crate::corrupt_peer::CorruptPeer;
 
 use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 const RPM: &str = "/Packages/a-1-1.x86_64.rpm";
 const REPOMD: &str = "/repodata/repomd.xml";
@@ -121,7 +121,7 @@ fn node_with_a_foreign_token_is_rejected() {
         .with_variable("IMIRROR_NAME", "stranger")
         .with_variable("IMIRROR_SITE_SEEDS", site[0].address());
     stranger.run();
-    site[0].wait_for_words("was rejected because");
+    site[0].wait_for_log("was rejected because");
     assert_eq!((alive(&site[0]), alive(&stranger)), (2, 1));
     // The foreign node keeps retrying, but the rejection is logged only once.
     let refused = || {
@@ -168,13 +168,13 @@ fn package_cached_on_a_peer_causes_no_upstream_download() {
     let url = origin.url(RPM);
     assert!(site[0].get(&url).body == body);
     wait_until_known(&site, 0, 1);
-    let answer = site[1].get(&url);
-    assert!(answer.complete && answer.body == body);
-    let status = answer.field("cache-status").unwrap();
+    let response = site[1].get(&url);
+    assert!(response.complete && response.body == body);
+    let status = response.header("cache-status").unwrap();
     assert!(status.starts_with("lab1; hit, lab2; fwd=uri-miss"), "{status}");
     let range = site[2].get_with(&url, &["Range: bytes=2000000-2000999"]);
     assert!(range.status == 206 && range.body == body[2_000_000..2_001_000]);
-    assert_eq!(origin.seen(RPM).len(), 1, "upstream was asked once");
+    assert_eq!(origin.requests(RPM).len(), 1, "upstream was asked once");
     assert_eq!((traffic(&site[1], "peer_hits"), traffic(&site[1], "bytes_from_peers")), (1, body.len() as u64));
     assert_eq!(traffic(&site[1], "bytes_from_upstream"), 0);
     site[0].wait_for(|| traffic(&site[0], "bytes_to_peers") >= body.len() as u64);
@@ -188,16 +188,16 @@ fn concurrent_requests_across_the_site_share_one_fetch() {
     let origin = Origin::start();
     let site = site(4, &origin);
     let body = content(1, 5_000_000);
-    origin.put(RPM, Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
+    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let url = origin.url(RPM);
     let mut clients: Vec<_> = site.iter().flat_map(|node| (0..5).map(|_| open(node, &url))).collect();
     for client in &mut clients {
-        assert_eq!(client.head().unwrap().0, 200);
+        assert_eq!(client.read_head().unwrap().0, 200);
         assert!(client.read(1_000_000) == body[..1_000_000], "what has come goes on to all at once");
     }
     origin.release();
     assert!(clients.iter_mut().all(|client| client.read(4_000_000) == body[1_000_000..]));
-    assert_eq!((origin.seen(RPM).len(), origin.sent(RPM)), (1, body.len()));
+    assert_eq!((origin.requests(RPM).len(), origin.sent(RPM)), (1, body.len()));
 }
 
 #[test]
@@ -205,13 +205,13 @@ fn another_node_takes_over_when_the_fetching_node_dies() {
     let origin = Origin::start();
     let mut site = site(3, &origin);
     let body = content(1, 5_000_000);
-    origin.put(RPM, Page::new(body.clone()).with(Trouble::StallAt(2_000_000)));
+    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
     let url = origin.url(RPM);
     let mut first = open(&site[0], &url);
-    assert!(first.head().is_some() && first.read(2_000_000) == body[..2_000_000]);
+    assert!(first.read_head().is_some() && first.read(2_000_000) == body[..2_000_000]);
     let mut others: Vec<_> = site[1..].iter().map(|node| open(node, &url)).collect();
     for client in &mut others {
-        assert!(client.head().is_some() && client.read(2_000_000) == body[..2_000_000]);
+        assert!(client.read_head().is_some() && client.read(2_000_000) == body[..2_000_000]);
     }
     // Fix the origin before the kill, because another node resumes the download immediately.
     origin.put(RPM, Page::new(body.clone()));
@@ -219,9 +219,9 @@ fn another_node_takes_over_when_the_fetching_node_dies() {
     for client in &mut others {
         assert!(client.read(3_000_000) == body[2_000_000..]);
     }
-    let seen = origin.seen(RPM);
+    let seen = origin.requests(RPM);
     assert_eq!(seen.len(), 2, "one of the two went on, for both: {seen:?}");
-    assert!(seen[1].fields.contains_key("range") && seen[1].fields.contains_key("if-range"), "{seen:?}");
+    assert!(seen[1].headers.contains_key("range") && seen[1].headers.contains_key("if-range"), "{seen:?}");
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn a_node_that_dies_or_freezes_while_it_sends_is_replaced() {
     wait_until_known(&site, 0, 1);
     let mut clients: Vec<_> = site[1..].iter().map(|node| open(node, &url)).collect();
     for client in &mut clients {
-        assert!(client.head().is_some() && client.read(1_000_000) == body[..1_000_000]);
+        assert!(client.read_head().is_some() && client.read(1_000_000) == body[..1_000_000]);
     }
     site[0].signal("-STOP");
     let whole = |client: &mut Connection| client.read(body.len() - 1_000_000) == body[1_000_000..];
@@ -255,8 +255,8 @@ fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
     assert_eq!(site[0].get(&url).body, b"<repomd>1</repomd>");
     wait_until_known(&site, 0, 1);
     assert_eq!(site[1].get(&url).body, b"<repomd>1</repomd>");
-    let seen = origin.seen(REPOMD);
-    assert!(seen.len() == 2 && seen[1].fields.contains_key("if-none-match"), "{seen:?}");
+    let seen = origin.requests(REPOMD);
+    assert!(seen.len() == 2 && seen[1].headers.contains_key("if-none-match"), "{seen:?}");
     origin.put(REPOMD, Page::new(b"<repomd>2</repomd>".to_vec()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     assert_eq!(site[1].get(&url).body, b"<repomd>2</repomd>");
     assert_eq!(site[0].get(&url).body, b"<repomd>2</repomd>");
@@ -272,8 +272,8 @@ fn site_wide_miss_fails_as_on_a_single_node() {
     let url = origin.url("/Packages/none-1-1.x86_64.rpm");
     assert_eq!((site[0].get(&url).status, site[1].get(&url).status), (404, 404));
     origin.set_down(true);
-    let answer = site[0].get(&origin.url(RPM));
-    assert!(answer.status >= 502, "{}", answer.status);
+    let response = site[0].get(&origin.url(RPM));
+    assert!(response.status >= 502, "{}", response.status);
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn a_wrong_byte_of_a_peer_reaches_no_client() {
         origin.put(RPM, Page::new(body.clone()));
         let url = origin.url(RPM);
         let site = site(2, &origin);
-        let _liar = Liar::start(TOKEN, free_port(), &site[0].address(), &url, &body, at);
+        let _liar = CorruptPeer::start(TOKEN, free_port(), &site[0].address(), &url, &body, at);
         for node in &site {
             node.wait_for(|| {
                 node.status()["site"]["nodes"]
@@ -310,10 +310,10 @@ fn a_wrong_byte_of_a_peer_reaches_no_client() {
                     .any(|n| n["name"] == "liar" && n["objects"] == 1)
             });
         }
-        let answer = site[0].get(&url);
-        assert!(answer.complete && answer.body == body, "{at}");
-        assert_eq!(origin.seen(RPM).len(), 1, "{at}: the rest came from upstream, in the same answer");
-        site[0].wait_for_words("a peer violated the protocol: it sent object data that does not match the digest");
+        let response = site[0].get(&url);
+        assert!(response.complete && response.body == body, "{at}");
+        assert_eq!(origin.requests(RPM).len(), 1, "{at}: the rest came from upstream, in the same answer");
+        site[0].wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
         // The other node's client also gets correct bytes, whether that node detects the fault itself or is notified.
         assert!(site[1].get(&url).body == body, "{at}");
     }
@@ -343,8 +343,8 @@ fn together_two_nodes_hold_more_than_one() {
     let get =
         |place: usize, name: &str| assert!(site[place].get(&origin.url(&path(name))).body == body(name), "{name}");
     let has = |place: usize, name: &str| {
-        let said = site[place].command(&["lookup", "--json", &origin.url(&path(name))]).output().unwrap();
-        !serde_json::from_slice::<serde_json::Value>(&said.stdout).unwrap()["stored"].is_null()
+        let output = site[place].command(&["lookup", "--json", &origin.url(&path(name))]).output().unwrap();
+        !serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()["stored"].is_null()
     };
     // Make the duplicated objects more popular than the unique one, so that popularity alone would keep them.
     for name in both {
@@ -384,20 +384,20 @@ fn head_request_for_an_object_on_a_peer_transfers_no_content() {
         assert_eq!(site[0].get(&origin.url(path)).status, 200);
     }
     wait_until_known(&site, 0, 2);
-    let head = |path: &str, fields: &[&str]| site[1].ask("HEAD", &origin.url(path), origin.address(), fields);
-    let answer = head(RPM, &[]);
-    assert_eq!((answer.status, answer.field("content-length")), (200, Some("3000000")), "{answer:?}");
-    let tag = answer.field("etag").unwrap().to_owned();
-    assert!(answer.field("cache-status").unwrap().starts_with("lab1; hit, lab2; fwd=uri-miss"), "{answer:?}");
+    let head = |path: &str, headers: &[&str]| site[1].request("HEAD", &origin.url(path), origin.address(), headers);
+    let response = head(RPM, &[]);
+    assert_eq!((response.status, response.header("content-length")), (200, Some("3000000")), "{response:?}");
+    let tag = response.header("etag").unwrap().to_owned();
+    assert!(response.header("cache-status").unwrap().starts_with("lab1; hit, lab2; fwd=uri-miss"), "{response:?}");
     let known = head(RPM, &[&format!("If-None-Match: {tag}")]);
     assert_eq!(known.status, 304, "{known:?}");
-    assert_eq!((origin.seen(RPM).len(), traffic(&site[1], "bytes_from_peers")), (1, 0));
+    assert_eq!((origin.requests(RPM).len(), traffic(&site[1], "bytes_from_peers")), (1, 0));
     // Metadata is revalidated upstream. If upstream is down, the cached version is used.
     assert_eq!(head(REPOMD, &[]).status, 200);
-    assert_eq!(origin.seen(REPOMD).last().unwrap().method, "HEAD");
+    assert_eq!(origin.requests(REPOMD).last().unwrap().method, "HEAD");
     origin.set_down(true);
-    let answer = head(REPOMD, &[]);
-    assert_eq!((answer.status, answer.field("content-length")), (200, Some("18")), "{answer:?}");
+    let response = head(REPOMD, &[]);
+    assert_eq!((response.status, response.header("content-length")), (200, Some("18")), "{response:?}");
     assert_eq!(head(RPM, &[]).status, 200);
     assert_eq!(traffic(&site[1], "bytes_from_peers"), 0);
     assert!(site[1].objects().is_empty(), "nothing has been stored for it");
@@ -432,9 +432,9 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
         serde_json::json!({ "forgotten": 2, "here": 1, "nodes": 2, "unanswered": [] })
     );
     site[..2].iter().for_each(|node| node.wait_for_objects(1));
-    let said = site[0].command(&["purge", &url]).output().unwrap();
+    let output = site[0].command(&["purge", &url]).output().unwrap();
     assert_eq!(
-        String::from_utf8_lossy(&said.stdout),
+        String::from_utf8_lossy(&output.stdout),
         "No node has cached this URL. To purge every URL with this prefix, add --repo.\n"
     );
     // A node that was down returns with its old copy, and must learn of the purge before that copy is served.
@@ -446,8 +446,8 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     assert!(site[2].get(&url).body == content(3, 300_000));
     assert_eq!(origin.sent(RPM), 600_000, "fetched anew, once");
     // Purge everything under a directory, on all nodes.
-    let folder = origin.url("/Packages");
-    let nodes = purge(&site[1], &["--repo", &folder]);
+    let dir = origin.url("/Packages");
+    let nodes = purge(&site[1], &["--repo", &dir]);
     assert_eq!((&nodes["nodes"], &nodes["unanswered"]), (&3.into(), &serde_json::json!([])));
     site.iter().for_each(|node| node.wait_for_objects(0));
     let wrong = site[0].command(&["purge", "--repo", "http://"]).output().unwrap();
@@ -494,9 +494,9 @@ fn object_cached_during_a_drain_is_handed_over_too() {
     }
     site[0].wait_for_objects(2);
     // A client is in the middle of a download when the node begins to leave.
-    origin.put(&path(2), Page::new(body(2)).with(Trouble::StallAt(100_000)));
+    origin.put(&path(2), Page::new(body(2)).with_misbehaviour(Misbehaviour::StallAt(100_000)));
     let mut client = open(&site[0], &origin.url(&path(2)));
-    assert!(client.head().is_some() && client.read(100_000) == body(2)[..100_000]);
+    assert!(client.read_head().is_some() && client.read(100_000) == body(2)[..100_000]);
     let drain = site[0].command(&["drain"]).stdout(std::process::Stdio::piped()).spawn().unwrap();
     let handed = |objects: u64| {
         site[1..].iter().map(|node| node.status()["cache"]["objects"].as_u64().unwrap()).sum::<u64>() == objects
@@ -505,8 +505,8 @@ fn object_cached_during_a_drain_is_handed_over_too() {
     origin.release();
     assert!(client.read(300_002) == body(2)[100_000..], "a client that reads notices nothing");
     let drained = drain.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&drained.stdout).into_owned();
-    assert!(drained.status.success() && said.contains("3 handed over"), "each counts once: {said}");
+    let output = String::from_utf8_lossy(&drained.stdout).into_owned();
+    assert!(drained.status.success() && output.contains("3 handed over"), "each counts once: {output}");
     // Objects cached during the drain are handed over before the node stops.
     assert!(site[0].get(&origin.url(&path(3))).body == body(3));
     site[1].wait_for(|| handed(4));

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 
 use super::clients::run;
@@ -19,20 +19,20 @@ impl Client {
         Self(Connection::open(&node.address()))
     }
 
-    fn get(&mut self, origin: &Origin, path: &str) -> Answer {
+    fn get(&mut self, origin: &Origin, path: &str) -> Response {
         self.0.send(&format!(
             "GET {} HTTP/1.1\r\nHost: {}\r\nCache-Control: max-age=0\r\n\r\n",
             origin.url(path),
             origin.address()
         ));
-        self.0.answer(false).expect("an answer")
+        self.0.read_response(false).expect("an answer")
     }
 
     /// Fetches the top-level metadata. Returns the index digest that it lists and the day of its publication.
     fn root(&mut self, origin: &Origin) -> (String, u8) {
-        let answer = self.get(origin, RELEASE);
-        assert_eq!(answer.status, 200);
-        let text = String::from_utf8(answer.body).unwrap();
+        let response = self.get(origin, RELEASE);
+        assert_eq!(response.status, 200);
+        let text = String::from_utf8(response.body).unwrap();
         let list = text.lines().find(|line| line.ends_with("Packages")).unwrap();
         let day = text.split(", ").nth(1).unwrap()[..2].parse().unwrap();
         (list.split_whitespace().next().unwrap().to_owned(), day)
@@ -83,7 +83,7 @@ fn response_for_one_client_is_not_a_fast_path_for_another() {
     }
     let plain = |client: &mut Client| {
         client.0.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&pool("hello")), origin.address()));
-        client.0.answer(false).expect("an answer").body
+        client.0.read_response(false).expect("an answer").body
     };
     assert!(plain(&mut slow) == first);
     publish(&origin, 2, &[("hello", &second)]);
@@ -168,10 +168,10 @@ fn client_is_tracked_on_the_generation_that_it_revalidated() {
     let mut slow = Client::of(&node);
     let (old, _) = slow.root(&origin);
     slow.list(&origin, &old);
-    let mut ask = |method: &str, field: &str| {
+    let mut ask = |method: &str, header: &str| {
         let request = format!("{method} {} HTTP/1.1\r\nHost: {}\r\n", origin.url(RELEASE), origin.address());
-        slow.0.send(&format!("{request}{field}\r\n\r\n"));
-        slow.0.answer(true).expect("an answer").status
+        slow.0.send(&format!("{request}{header}\r\n\r\n"));
+        slow.0.read_response(true).expect("an answer").status
     };
     // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
     assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", date(1))), 304);
@@ -267,7 +267,7 @@ fn no_client_ever_sees_two_generations_mixed() {
                 let new = origin.page(LIST);
                 origin.put(LIST, list);
                 // Wait until a client has requested the new top-level metadata while its index is still missing.
-                let asked = || origins.iter().map(|origin| origin.seen(RELEASE).len()).sum::<usize>();
+                let asked = || origins.iter().map(|origin| origin.requests(RELEASE).len()).sum::<usize>();
                 let before = asked();
                 nodes[0].wait_for(|| asked() > before);
                 origin.put(LIST, new);
@@ -296,15 +296,15 @@ fn a_mirror_that_lags_hides_no_newer_generation_of_another() {
 }
 
 /// Publishes a generation with a package index for each of the given components.
-fn publish_lists(origin: &Origin, day: u8, lists: &[(&str, Trouble)]) {
+fn publish_lists(origin: &Origin, day: u8, lists: &[(&str, Misbehaviour)]) {
     let mut release = format!("Suite: stable\nDate: {} UTC\nSHA256:\n", date(day));
     let modified = format!("{} GMT", date(day));
-    for (component, trouble) in lists {
+    for (component, failure) in lists {
         let list = format!("Package: p{day}\nFilename: pool/{component}\n");
         let path = format!("{component}/binary-amd64/Packages");
         release += &format!(" {} {} {path}\n", sha256(list.as_bytes()), list.len());
         let page = Page::new(list.into_bytes()).modified(&modified);
-        origin.put(&list_of(component), page.with(trouble.clone()));
+        origin.put(&list_of(component), page.with_misbehaviour(failure.clone()));
     }
     origin.put(RELEASE, Page::new(release.into_bytes()).modified(&modified));
 }
@@ -318,19 +318,19 @@ fn slow_parts_of_a_generation_are_requested_concurrently() {
     let origin = Origin::start();
     let components = ["main", "contrib", "extra"];
     let lists = components.map(list_of);
-    let publish = |day: u8, trouble: Trouble| {
-        publish_lists(&origin, day, &components.map(|component| (component, trouble.clone())))
+    let publish = |day: u8, failure: Misbehaviour| {
+        publish_lists(&origin, day, &components.map(|component| (component, failure.clone())))
     };
-    publish(1, Trouble::None);
+    publish(1, Misbehaviour::None);
     let node = Node::start(&[origin.address()], "");
     let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
     assert_eq!(get(RELEASE).status, 200);
     lists.iter().for_each(|path| assert_eq!(get(path).status, 200));
-    publish(2, Trouble::Mute);
+    publish(2, Misbehaviour::NoResponse);
     std::thread::scope(|scope| {
         scope.spawn(|| get(RELEASE));
         // All indexes are requested before any of the responses has arrived.
-        node.wait_for(|| lists.iter().all(|path| origin.seen(path).len() == 2));
+        node.wait_for(|| lists.iter().all(|path| origin.requests(path).len() == 2));
         origin.release();
     });
     node.wait_for(|| get(RELEASE).body == *origin.page(RELEASE).body);
@@ -340,33 +340,34 @@ fn slow_parts_of_a_generation_are_requested_concurrently() {
 fn index_requested_only_once_is_not_prefetched() {
     let origin = Origin::start();
     let contents = "/d/dists/stable/main/Contents-amd64";
-    let publish = |day: u8, trouble: Trouble| {
-        publish_lists(&origin, day, &[("main", Trouble::None)]);
+    let publish = |day: u8, failure: Misbehaviour| {
+        publish_lists(&origin, day, &[("main", Misbehaviour::None)]);
         let index = format!("bin/p{day} admin/p{day}\n").into_bytes();
         let mut release = String::from_utf8(origin.page(RELEASE).body.to_vec()).unwrap();
         release += &format!(" {} {} main/Contents-amd64\n", sha256(&index), index.len());
         let modified = format!("{} GMT", date(day));
-        origin.put(contents, Page::new(index).modified(&modified).with(trouble));
+        origin.put(contents, Page::new(index).modified(&modified).with_misbehaviour(failure));
         origin.put(RELEASE, Page::new(release.into_bytes()).modified(&modified));
     };
     let node = Node::start(&[origin.address()], "");
     let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]).body;
     let update = |paths: &[&str]| paths.iter().for_each(|path| assert_eq!(get(path), *origin.page(path).body));
-    publish(1, Trouble::None);
+    publish(1, Misbehaviour::None);
     update(&[RELEASE, &list_of("main"), contents]);
-    publish(2, Trouble::None);
+    publish(2, Misbehaviour::None);
     update(&[RELEASE, &list_of("main")]);
     for day in 3..6 {
-        publish(day, Trouble::Mute);
+        publish(day, Misbehaviour::NoResponse);
         update(&[RELEASE, &list_of("main")]);
     }
-    assert_eq!(origin.seen(contents).len(), 2, "who wanted it yesterday will want it today, but not for ever");
+    assert_eq!(origin.requests(contents).len(), 2, "who wanted it yesterday will want it today, but not for ever");
 }
 
 #[test]
 fn unused_index_is_no_longer_fetched_and_delays_nothing() {
     let origin = Origin::start();
-    let publish = |day: u8, extra: Trouble| publish_lists(&origin, day, &[("main", Trouble::None), ("extra", extra)]);
+    let publish =
+        |day: u8, extra: Misbehaviour| publish_lists(&origin, day, &[("main", Misbehaviour::None), ("extra", extra)]);
     let node = Node::start(&[origin.address()], "");
     let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]).body;
     let update = |components: &[&str]| {
@@ -375,22 +376,22 @@ fn unused_index_is_no_longer_fetched_and_delays_nothing() {
             .iter()
             .for_each(|component| assert_eq!(get(&list_of(component)), *origin.page(&list_of(component)).body));
     };
-    publish(1, Trouble::None);
+    publish(1, Misbehaviour::None);
     update(&["main", "extra"]);
-    publish(2, Trouble::None);
+    publish(2, Misbehaviour::None);
     update(&["main"]);
-    assert_eq!(origin.seen(&list_of("extra")).len(), 2, "who wanted it yesterday will want it today");
+    assert_eq!(origin.requests(&list_of("extra")).len(), 2, "who wanted it yesterday will want it today");
     for day in 3..10 {
-        publish(day, Trouble::None);
+        publish(day, Misbehaviour::None);
         update(&["main"]);
     }
-    let fetched = origin.seen(&list_of("extra")).len();
+    let fetched = origin.requests(&list_of("extra")).len();
     assert!(fetched < 6, "{fetched} times");
     // The client gets the new top-level metadata immediately, as it would from upstream.
-    publish(10, Trouble::Mute);
+    publish(10, Misbehaviour::NoResponse);
     update(&["main"]);
-    assert_eq!(origin.seen(&list_of("extra")).len(), fetched);
+    assert_eq!(origin.requests(&list_of("extra")).len(), fetched);
     // A client that requests the unused index again still gets it.
-    publish(11, Trouble::None);
+    publish(11, Misbehaviour::None);
     update(&["main", "extra"]);
 }

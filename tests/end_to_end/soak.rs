@@ -12,10 +12,10 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Mutex, RwLock, mpsc};
 
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, flip_byte, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 
 use super::site::{alive, member};
@@ -367,10 +367,11 @@ impl Internet {
         for file in repository.packages.iter().chain(indexes).chain(release) {
             let page = file.page.clone();
             let page = match (repository.mirror_faults[mirror], &file.damaged) {
-                (Some(Fault::Cut(_)), _) => {
-                    page.with(Trouble::CutAt(file.page.body.len() / 2, origin.seen(&file.path).len() + 1))
-                }
-                (Some(Fault::Busy(_)), _) => page.with(Trouble::Status(503)),
+                (Some(Fault::Cut(_)), _) => page.with_misbehaviour(Misbehaviour::CutAt(
+                    file.page.body.len() / 2,
+                    origin.requests(&file.path).len() + 1,
+                )),
+                (Some(Fault::Busy(_)), _) => page.with_misbehaviour(Misbehaviour::Status(503)),
                 (Some(Fault::Damage(_)), Some(damaged)) => Page { body: damaged.clone(), ..page },
                 _ => page,
             };
@@ -440,15 +441,15 @@ impl Session {
         outcomes
     }
 
-    fn judge(&self, file: &Published, style: Style, response: Option<Answer>) -> Outcome {
+    fn judge(&self, file: &Published, style: Style, response: Option<Response>) -> Outcome {
         Outcome {
             verdict: response.as_ref().map_or(Verdict::Failed, |response| Verdict::of(file, style, response)),
             node: self.node,
             mirror: self.mirror,
             is_base_package: file.damaged.is_some(),
             description: match response {
-                Some(Answer { status, fields, body, .. }) => {
-                    format!("{} {style:?}: {status}, {} bytes, {fields:?}", file.path, body.len())
+                Some(Response { status, headers, body, .. }) => {
+                    format!("{} {style:?}: {status}, {} bytes, {headers:?}", file.path, body.len())
                 }
                 None => format!("{} {style:?}: no response", file.path),
             },
@@ -469,7 +470,7 @@ struct Client<'a> {
 
 impl Client<'_> {
     /// Returns `None` if no response headers arrive. `range` is only used with `Style::Range`.
-    fn get(&mut self, path: &str, style: Style, range: Range<usize>) -> Option<Answer> {
+    fn get(&mut self, path: &str, style: Style, range: Range<usize>) -> Option<Response> {
         let (mut writer, mut reader) = self.connection.take().or_else(|| {
             let stream = TcpStream::connect(self.node).ok()?;
             Some((stream.try_clone().unwrap(), Connection::over(stream)))
@@ -484,12 +485,12 @@ impl Client<'_> {
             format!("GET {} HTTP/1.1\r\nHost: {}\r\n{header}\r\n", self.mirror.url(path), self.mirror.address());
         std::io::Write::write_all(&mut writer, request.as_bytes()).ok()?;
         if style == Style::HangUp {
-            let (status, fields) = reader.head()?;
+            let (status, headers) = reader.read_head()?;
             let body = if status == 200 { reader.read(100) } else { Vec::new() };
-            return Some(Answer { status, fields, body, complete: false });
+            return Some(Response { status, headers, body, complete: false });
         }
-        let response = reader.answer(false)?;
-        if response.complete && response.status < 300 && response.field("connection") != Some("close") {
+        let response = reader.read_response(false)?;
+        if response.complete && response.status < 300 && response.header("connection") != Some("close") {
             self.connection = Some((writer, reader));
         }
         Some(response)
@@ -511,7 +512,7 @@ enum Verdict {
 }
 
 impl Verdict {
-    fn of(file: &Published, style: Style, response: &Answer) -> Self {
+    fn of(file: &Published, style: Style, response: &Response) -> Self {
         let (range, damaged) = match response.status {
             200 => (0..file.page.body.len(), Self::DamagedFile),
             206 if style == Style::Range => (middle_third(file), Self::DamagedRange),

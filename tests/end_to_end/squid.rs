@@ -12,9 +12,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, Connection, request};
+use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::squid::Squid;
 
 use crate::repositories::{pool, publish, update};
@@ -25,8 +25,8 @@ const STORES: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
 
 /// Reads a file from `deploy/squid/` and applies the replacements in `instead`.
 pub(crate) fn deployed(name: &str, instead: &[(&str, &str)]) -> String {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid");
-    let text = std::fs::read_to_string(folder.join(name)).unwrap();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid");
+    let text = std::fs::read_to_string(dir.join(name)).unwrap();
     instead.iter().fold(text, |text, (word, other)| {
         assert!(text.contains(word), "{name} has no {word}");
         text.replace(word, other)
@@ -60,16 +60,16 @@ pub(crate) fn put(origin: &Origin, number: u32) -> Vec<u8> {
     body
 }
 
-pub(crate) fn right(answer: &Answer, body: &[u8]) {
-    assert_eq!(answer.status, 200, "{}", String::from_utf8_lossy(&answer.body));
-    assert!(answer.complete && answer.body == body);
+pub(crate) fn assert_body(response: &Response, body: &[u8]) {
+    assert_eq!(response.status, 200, "{}", String::from_utf8_lossy(&response.body));
+    assert!(response.complete && response.body == body);
 }
 
 /// Fetches a package and returns the route that Squid logged, such as `CARP/127.0.0.2`.
 pub(crate) fn fetched(squid: &Squid, origin: &Origin, number: u32) -> String {
     let body = put(origin, number);
     let url = origin.url(&package(number));
-    right(&squid.get(&url), &body);
+    assert_body(&squid.get(&url), &body);
     squid.logged(&url, 1)[8].clone()
 }
 
@@ -91,26 +91,26 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
     assert_eq!(asked, BTreeSet::from(["CARP/127.0.0.2", "CARP/127.0.0.3"].map(String::from)), "each has its share");
     for i in 0..16 {
         let url = origin.url(&package(i));
-        right(&squid.get(&url), &content(i.into(), 50_000));
+        assert_body(&squid.get(&url), &content(i.into(), 50_000));
         assert!(squid.logged(&url, 2)[3].starts_with("TCP_MISS/"), "Squid itself keeps nothing");
     }
     assert_eq!(origin.sent(".deb"), 16 * 50_000, "once over the uplink");
     // Content that is not part of a repository bypasses the nodes.
     origin.put("/index.html", Page::new(b"hello".to_vec()));
-    right(&squid.get(&origin.url("/index.html")), b"hello");
+    assert_body(&squid.get(&origin.url("/index.html")), b"hello");
     assert_eq!(squid.logged(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
-    assert!(!origin.seen("/index.html")[0].fields["via"].contains("imirror"));
+    assert!(!origin.requests("/index.html")[0].headers["via"].contains("imirror"));
 
     site[1].stop();
     for i in 0..32 {
         let body = put(&origin, i);
-        right(&squid.get(&origin.url(&package(i))), &body);
+        assert_body(&squid.get(&origin.url(&package(i))), &body);
     }
     assert!(fetched(&squid, &origin, 40).starts_with("CARP/127.0.0.2"));
     site[0].kill();
     for i in 0..64 {
         let body = put(&origin, i);
-        right(&squid.get(&origin.url(&package(i))), &body);
+        assert_body(&squid.get(&origin.url(&package(i))), &body);
     }
     assert_eq!(fetched(&squid, &origin, 80), "HIER_DIRECT/127.0.0.1");
     site[0].run();
@@ -136,14 +136,14 @@ fn packages_can_be_selected_by_host() {
     let squid = Squid::with(told["text"].as_str().unwrap());
     assert_eq!(fetched(&squid, &one, 1), "CARP/127.0.0.2");
     one.put("/index.html", Page::new(b"hello".to_vec()));
-    right(&squid.get(&one.url("/index.html")), b"hello");
+    assert_body(&squid.get(&one.url("/index.html")), b"hello");
     assert_eq!(squid.logged(&one.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
 }
 
 /// A Squid helper process with piped input and output.
-struct Prefetcher(Child);
+struct HelperProcess(Child);
 
-impl Prefetcher {
+impl HelperProcess {
     fn start(node: &Node, arguments: &[&str]) -> Self {
         let mut command = Command::new(imirror_tests::node::program());
         command.args(arguments).args(["--node", &node.address()]);
@@ -172,12 +172,12 @@ impl Prefetcher {
         (String::from_utf8(answered).unwrap(), took)
     }
 
-    fn answer(&mut self, line: &str) -> String {
+    fn respond_to(&mut self, line: &str) -> String {
         self.answers(format!("{line}\n").into_bytes()).0
     }
 }
 
-impl Drop for Prefetcher {
+impl Drop for HelperProcess {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         if self.0.wait().is_ok_and(|status| !status.success()) && !std::thread::panicking() {
@@ -194,14 +194,14 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     update(&node, &origin);
     let url = origin.url(&pool("hello"));
     let (mut rewrite, mut store_id) =
-        (Prefetcher::start(&node, &["squid-rewrite"]), Prefetcher::start(&node, &["squid-store-id"]));
+        (HelperProcess::start(&node, &["squid-rewrite"]), HelperProcess::start(&node, &["squid-store-id"]));
     let id = "OK store-id=\"http://store-id.imirror.invalid/sha256/";
-    node.wait_for(|| Prefetcher::start(&node, &["squid-store-id"]).answer(&url).starts_with(id));
+    node.wait_for(|| HelperProcess::start(&node, &["squid-store-id"]).respond_to(&url).starts_with(id));
     let extras = "192.0.2.7/- - GET myip=192.0.2.1 myport=3128";
     let rewritten = format!("OK rewrite-url=\"http://{}/{}{}\"\n", node.address(), origin.address(), pool("hello"));
-    assert_eq!(rewrite.answer(&format!("{url} {extras}")), rewritten);
-    assert_eq!(rewrite.answer(&format!("17 {url} {extras}")), format!("17 {rewritten}"));
-    assert!(store_id.answer(&format!("4 {url} {extras}")).starts_with(&format!("4 {id}")));
+    assert_eq!(rewrite.respond_to(&format!("{url} {extras}")), rewritten);
+    assert_eq!(rewrite.respond_to(&format!("17 {url} {extras}")), format!("17 {rewritten}"));
+    assert!(store_id.respond_to(&format!("4 {url} {extras}")).starts_with(&format!("4 {id}")));
     let long = "x".repeat(100_000);
     for helper in [&mut rewrite, &mut store_id] {
         let lines =
@@ -217,8 +217,8 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
         (0..count).map(line).collect::<String>().into_bytes()
     };
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
-        let (answers, took) = helper.answers(many(100_000));
-        for (i, line) in answers.lines().enumerate() {
+        let (responses, took) = helper.answers(many(100_000));
+        for (i, line) in responses.lines().enumerate() {
             assert!(line.starts_with(&format!("{i} ")), "in their order: {line}");
             assert!(i % 2 == 1 || line.contains(" OK "), "{line}");
         }
@@ -228,20 +228,20 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     node.kill();
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
         helper.0.stdin.as_ref().unwrap();
-        node_is_forgotten(helper, &url);
-        let (answers, took) = helper.answers(many(100_000));
-        assert!(answers.lines().enumerate().all(|(i, line)| line == format!("{i} ERR")));
+        node_is_removed(helper, &url);
+        let (responses, took) = helper.answers(many(100_000));
+        assert!(responses.lines().enumerate().all(|(i, line)| line == format!("{i} ERR")));
         eprintln!("{name} without a node: {:.0} lines a second", 1e5 / took.as_secs_f64());
     }
     node.run();
     for helper in [&mut rewrite, &mut store_id] {
-        while helper.answer(&url) == "ERR\n" {}
+        while helper.respond_to(&url) == "ERR\n" {}
     }
 }
 
 /// Waits until the Squid helper notices that its node has stopped. The first request can arrive before it does.
-fn node_is_forgotten(helper: &mut Prefetcher, url: &str) {
-    while helper.answer(url) != "ERR\n" {}
+fn node_is_removed(helper: &mut HelperProcess, url: &str) {
+    while helper.respond_to(url) != "ERR\n" {}
 }
 
 #[test]
@@ -263,13 +263,13 @@ fn packages_are_rewritten_to_the_node_while_it_is_up() {
     let escaped = "/pool/libstdc%2b%2b_1_amd64.deb";
     origin.put(escaped, Page::new(body.clone()));
     for times in 1..3 {
-        right(&squid.get(&origin.url(escaped)), &body);
+        assert_body(&squid.get(&origin.url(escaped)), &body);
         assert_eq!(squid.logged(&origin.url(escaped), times)[8], "HIER_DIRECT/127.0.0.2");
     }
     assert_eq!(origin.sent("_1_amd64.deb"), body.len());
-    assert!(origin.seen(escaped)[0].fields["via"].contains("lab1 (imirror)"));
+    assert!(origin.requests(escaped)[0].headers["via"].contains("lab1 (imirror)"));
     origin.put("/index.html", Page::new(b"hello".to_vec()));
-    right(&squid.get(&origin.url("/index.html")), b"hello");
+    assert_body(&squid.get(&origin.url("/index.html")), b"hello");
     assert_eq!(squid.logged(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
 
     node.stop();
@@ -283,16 +283,16 @@ fn packages_are_rewritten_to_the_node_while_it_is_up() {
     squid.stop();
     squid.configure(&redirecting);
     squid.run();
-    let answer = squid.get(&origin.url(escaped));
-    let to = answer.field("location").expect("a redirect").to_owned();
-    assert_eq!((answer.status, &*to), (302, &*format!("http://{}/{}{escaped}", node.address(), origin.address())));
+    let response = squid.get(&origin.url(escaped));
+    let to = response.header("location").expect("a redirect").to_owned();
+    assert_eq!((response.status, &*to), (302, &*format!("http://{}/{}{escaped}", node.address(), origin.address())));
     let path = to.strip_prefix(&format!("http://{}", node.address())).unwrap();
-    right(&request(&node.address(), "GET", path, &node.address(), &[]), &body);
+    assert_body(&request(&node.address(), "GET", path, &node.address(), &[]), &body);
     assert_eq!(squid.get(&origin.url(escaped)).status, 302, "it went there");
-    right(&squid.get(&to), &body);
-    right(&squid.get(&origin.url(escaped)), &body);
+    assert_body(&squid.get(&to), &body);
+    assert_body(&squid.get(&origin.url(escaped)), &body);
     node.stop();
-    right(&squid.get(&origin.url(escaped)), &body);
+    assert_body(&squid.get(&origin.url(escaped)), &body);
 }
 
 #[test]
@@ -300,9 +300,9 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
     let (origin, mut squid) = (Origin::start(), Squid::new());
     let body = put(&origin, 1);
     let html = b"<!DOCTYPE html><html><body>No packages in working hours</body></html>";
-    origin.put("/blocked", Page::new(html.to_vec()).saying("Content-Type: text/html"));
+    origin.put("/blocked", Page::new(html.to_vec()).with_header("Content-Type: text/html"));
     let node = Node::start(&[origin.address()], &format!("proxy = \"http://{}\"\n", squid.address()));
-    let said = |verb: &[&str]| String::from_utf8(node.command(verb).output().unwrap().stdout).unwrap();
+    let said = |subcommand: &[&str]| String::from_utf8(node.command(subcommand).output().unwrap().stdout).unwrap();
     let remedy = "ask the proxy's administrator to allow this machine to download packages from 127.0.0.1";
     let page = format!("deny_info 302:{} blocked\n", origin.url("/blocked"));
     let block = "acl blocked urlpath_regex \\.deb$\nhttp_access deny blocked\n";
@@ -313,8 +313,8 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
     ] {
         squid.configure(&format!("{lines}http_access allow localhost\n"));
         squid.run();
-        let answer = node.get(&origin.url(&package(1)));
-        assert_eq!((answer.status, answer.body == body), (status, why.is_empty()));
+        let response = node.get(&origin.url(&package(1)));
+        assert_eq!((response.status, response.body == body), (status, why.is_empty()));
         let (status, log) = (said(&["status"]), said(&["why", "p1_1_amd64.deb"]));
         assert_eq!(status.contains(remedy), !why.is_empty(), "{status}");
         assert!(log.contains(why) && log.contains(remedy), "{log}");
@@ -337,11 +337,11 @@ fn a_tunnel_waits_for_its_turn_at_a_squid_that_takes_two_connections() {
         client
     };
     let (mut first, mut second) = (open(), open());
-    assert_eq!((first.head().unwrap().0, second.head().unwrap().0), (200, 200));
+    assert_eq!((first.read_head().unwrap().0, second.read_head().unwrap().0), (200, 200));
     let mut third = open();
     squid.wait_for_log("TCP_DENIED/403");
     drop(first);
-    assert_eq!(third.head().unwrap().0, 200);
+    assert_eq!(third.read_head().unwrap().0, 200);
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn a_squid_that_takes_two_connections_of_a_machine_serves_a_node_with_three_clie
         let node = Node::start(&[origin.address()], &format!("proxy = \"http://{}\"\n", squid.address()));
         let bodies: Vec<Vec<u8>> = (1..=3).map(|number| content(number, 3_000_000)).collect();
         for (number, body) in (1..).zip(&bodies) {
-            origin.put(&package(number), Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
+            origin.put(&package(number), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
         }
         std::thread::scope(|scope| {
             let ask = |number| node.get(&origin.url(&package(number)));
@@ -362,7 +362,7 @@ fn a_squid_that_takes_two_connections_of_a_machine_serves_a_node_with_three_clie
             squid.wait_for(refusal, || squid.file(file).contains(refusal));
             origin.release();
             for (asked, body) in asked.into_iter().zip(&bodies) {
-                right(&asked.join().unwrap(), body);
+                assert_body(&asked.join().unwrap(), body);
             }
         });
     }
@@ -382,33 +382,33 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     let allow = origins.map(Origin::address);
     let mut node = site_on(&addresses(1), &allow, |_| String::new()).pop().unwrap();
     origins.iter().for_each(|origin| update(&node, origin));
-    let mut asking = Prefetcher::start(&node, &["squid-store-id"]);
+    let mut asking = HelperProcess::start(&node, &["squid-store-id"]);
     for origin in origins {
         node.wait_for(|| node.status()["repos"].as_array().is_some_and(|repos| repos.len() == 3));
-        while asking.answer(&origin.url(&pool("hello"))) == "ERR\n" {}
+        while asking.respond_to(&origin.url(&pool("hello"))) == "ERR\n" {}
     }
     let mut squid = Squid::new();
     let program = format!("{} squid-store-id --node {}", squid.imirror(), node.address());
     let lines = deployed("store-id.conf", &[("/usr/bin/imirror squid-store-id", &program)]);
     squid.configure(&format!("{STORES}{lines}http_access allow localhost\n"));
     squid.run();
-    right(&squid.get(&one.url(&pool("hello"))), &hello);
-    right(&squid.get(&two.url(&pool("hello"))), &hello);
+    assert_body(&squid.get(&one.url(&pool("hello"))), &hello);
+    assert_body(&squid.get(&two.url(&pool("hello"))), &hello);
     assert_eq!((one.sent(".deb"), two.sent(".deb")), (hello.len(), 0), "one copy for both");
     assert!(squid.logged(&two.url(&pool("hello")), 1)[3].contains("HIT"));
-    right(&squid.get(&three.url(&pool("hello"))), &foreign);
+    assert_body(&squid.get(&three.url(&pool("hello"))), &foreign);
 
     node.kill();
-    right(&squid.get(&one.url(&pool("other"))), &other);
-    right(&squid.get(&two.url(&pool("other"))), &other);
-    right(&squid.get(&three.url(&pool("hello"))), &foreign);
+    assert_body(&squid.get(&one.url(&pool("other"))), &other);
+    assert_body(&squid.get(&two.url(&pool("other"))), &other);
+    assert_body(&squid.get(&three.url(&pool("hello"))), &foreign);
     assert_eq!(two.sent("other_1_amd64.deb"), other.len(), "each under its own URL");
 }
 
 /// A child process that is stopped when the test ends.
-struct Watching(Child);
+struct WatchProcess(Child);
 
-impl Drop for Watching {
+impl Drop for WatchProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         self.0.wait().unwrap();
@@ -429,7 +429,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     let mut watch =
         site[0].command(&["squid-config", "--watch", &include, "--every", "1s", "--reconfigure", &reconfigure]);
     let log = squid.dir().join("watch.log");
-    let mut watching = Watching(watch.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
+    let mut watching = WatchProcess(watch.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
     let peers = || std::fs::read_to_string(&file).unwrap_or_default().matches("\ncache_peer 127.0.0.").count();
     squid.wait_for("two nodes", || peers() == 2);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), snippet(&site[0], &[]), "as it is printed");
@@ -472,11 +472,11 @@ fn squid_accepts_all_shipped_configuration_files() {
         };
         squid.configure(&lines);
         let parsed = squid.command(&["-k", "parse"]).stderr(Stdio::piped()).output().unwrap();
-        let said = String::from_utf8_lossy(&parsed.stderr);
-        let troubles: Vec<&str> = said
+        let output = String::from_utf8_lossy(&parsed.stderr);
+        let failures: Vec<&str> = output
             .lines()
             .filter(|line| line.contains("ERROR") || line.contains("WARNING") || line.contains("FATAL"))
             .collect();
-        assert!(parsed.status.success() && troubles.is_empty(), "{name}: {troubles:?}\n{said}");
+        assert!(parsed.status.success() && failures.is_empty(), "{name}: {failures:?}\n{output}");
     }
 }

@@ -2,7 +2,7 @@
 //! are asserted: the bytes that pass through Squid and over the uplink.
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::squid::Squid;
@@ -15,7 +15,7 @@ const BYTES: usize = 2_000_000;
 /// The number of clients. Each downloads all packages sequentially.
 const CLIENTS: usize = 8;
 
-struct Figures {
+struct Measurements {
     cpu_seconds: f64,
     /// The bytes that Squid sent to clients, including headers.
     sent: u64,
@@ -32,17 +32,17 @@ fn path(number: u64) -> String {
 fn download(squid: &mut Connection, origin: &Origin, number: u64) {
     let (url, host) = (origin.url(&path(number)), origin.address());
     squid.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    let mut answer = squid.answer(false).expect("an answer");
-    if let Some(to) = answer.field("location").map(ToOwned::to_owned) {
+    let mut response = squid.read_response(false).expect("an answer");
+    if let Some(to) = response.header("location").map(ToOwned::to_owned) {
         let node = to.split('/').nth(2).unwrap().to_owned();
         let path = to.strip_prefix(&format!("http://{node}")).unwrap();
-        answer = imirror_tests::http::request(&node, "GET", path, &node, &[]);
+        response = imirror_tests::http::request(&node, "GET", path, &node, &[]);
     }
-    let Answer { status, body, .. } = answer;
+    let Response { status, body, .. } = response;
     assert_eq!((status, body == content(number, BYTES)), (200, true), "{url}");
 }
 
-fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Figures {
+fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
     let before = origin.sent(".deb");
     squid.configure(&format!("{lines}http_access allow localhost\n"));
     let made = squid.command(&["-N", "-z"]).status().unwrap();
@@ -64,7 +64,7 @@ fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Figures {
     };
     squid.wait_for("the log", || log().len() >= wanted);
     let log = log();
-    let figures = Figures {
+    let figures = Measurements {
         cpu_seconds: squid.cpu_seconds() - idle,
         sent: log.iter().map(|line| line.split_whitespace().nth(4).unwrap().parse::<u64>().unwrap()).sum(),
         requests: log.len(),
@@ -75,9 +75,9 @@ fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Figures {
     figures
 }
 
-/// Returns the total size of the files in `folder`.
-fn stored(folder: &std::path::Path) -> u64 {
-    let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+/// Returns the total size of the files in `dir`.
+fn stored(dir: &std::path::Path) -> u64 {
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     files
         .map(|file| match file.path() {
             path if path.is_dir() => stored(&path),
@@ -95,7 +95,7 @@ fn node_reduces_the_load_on_squid() {
     let origin = Origin::start();
     (0..PACKAGES).for_each(|number| origin.put(&path(number), Page::new(content(number, BYTES))));
     let all = BYTES * usize::try_from(PACKAGES).unwrap();
-    let tell = |name: &str, it: &Figures| {
+    let tell = |name: &str, it: &Measurements| {
         eprintln!(
             "{name:28} {:6.2} CPU-s, {:6.1} MB in {} answers by Squid, {:5.1} MB stored by it, {:6.1} MB over the uplink",
             it.cpu_seconds,

@@ -20,8 +20,8 @@ fn damage_under_a_stopped_or_running_node_is_healed() {
     origin.put(paths[1], Page::new(large.clone()));
     let check = |node: &Node| {
         for (path, body) in paths.iter().zip([&small, &large]) {
-            let answer = node.get(&origin.url(path));
-            assert!(answer.complete && answer.body == *body, "{path}: {} bytes", answer.body.len());
+            let response = node.get(&origin.url(path));
+            assert!(response.complete && response.body == *body, "{path}: {} bytes", response.body.len());
         }
     };
     type Damage = fn(&std::path::Path);
@@ -73,7 +73,7 @@ fn lost_index_is_rebuilt_from_the_directory() {
     }
     assert_eq!(origin.sent(".deb"), 20 * 10_000);
     node.wait_for(|| node.status()["errors"].to_string().contains("the cache index was unusable"));
-    let metrics = node.ask("GET", "/-/metrics", &node.address(), &[]);
+    let metrics = node.request("GET", "/-/metrics", &node.address(), &[]);
     assert!(String::from_utf8(metrics.body).unwrap().contains("imirror_faults_total{cause=\"disk\"} 1\n"));
 }
 
@@ -100,15 +100,15 @@ fn fifty_kills_at_random_points_leave_nothing_corrupt() {
         }
         // Kill the node after one client has read part of its response.
         let (i, connection) = &mut connections[0];
-        let (status, _) = connection.head().unwrap();
+        let (status, _) = connection.read_head().unwrap();
         let part = connection.read(next(bodies[*i].len()));
         assert!(status == 200 && part == bodies[*i][..part.len()]);
         node.kill();
         node.run();
     }
     for (i, body) in bodies.iter().enumerate() {
-        let answer = node.get(&origin.url(&format!("/p{i}_1.deb")));
-        assert!(answer.complete && answer.body == *body, "object {i}");
+        let response = node.get(&origin.url(&format!("/p{i}_1.deb")));
+        assert!(response.complete && response.body == *body, "object {i}");
     }
     let verified = node.command(&["verify", "--json"]).output().unwrap();
     let report: serde_json::Value = serde_json::from_slice(&verified.stdout).unwrap();
@@ -174,8 +174,8 @@ fn root_is_warned_that_the_directory_belongs_to_the_service() {
     node.stop();
     std::os::unix::fs::chown(node.dir().join("cache"), Some(12345), None).unwrap();
     node.run();
-    let said = node.log();
-    assert!(said.contains("belongs to user 12345") && said.contains("systemctl start imirror"), "{said}");
+    let output = node.log();
+    assert!(output.contains("belongs to user 12345") && output.contains("systemctl start imirror"), "{output}");
 }
 
 #[test]
@@ -190,8 +190,8 @@ fn large_packages_in_quick_succession_keep_the_cache_within_its_size() {
         origin.put(&format!("/p{mib}_1.deb"), Page::new(vec![mib; usize::from(mib) << 20]));
     }
     for mib in sizes.repeat(2) {
-        let answer = node.get(&origin.url(&format!("/p{mib}_1.deb")));
-        assert!(answer.complete && answer.body.len() == usize::from(mib) << 20);
+        let response = node.get(&origin.url(&format!("/p{mib}_1.deb")));
+        assert!(response.complete && response.body.len() == usize::from(mib) << 20);
     }
     node.stop();
     let stored: u64 = node.objects().iter().map(|path| path.metadata().unwrap().len()).sum();

@@ -50,7 +50,7 @@ fn top_updates_live_and_restores_the_terminal() {
     top.press("1");
     top.wait_for("[Nodes 1]");
     top.press("q");
-    assert_eq!(top.ended(), Some(0));
+    assert_eq!(top.wait_for_exit(), Some(0));
     assert!(top.sent().contains("38;5;"), "it has colours");
 }
 
@@ -61,7 +61,7 @@ fn signal_ends_top_and_restores_the_terminal() {
         let mut top = Terminal::start(&node.command(&["top"]), 80, 24);
         top.wait_for("live");
         top.signal(signal);
-        assert_eq!(top.ended(), Some(code), "{signal}");
+        assert_eq!(top.wait_for_exit(), Some(code), "{signal}");
     }
 }
 
@@ -74,15 +74,15 @@ fn top_waits_for_a_node_and_can_run_without_colours() {
     top.wait_for("[Nodes 1]");
     // In raw mode, Ctrl-C arrives as a key press instead of a signal.
     top.press("\u{3}");
-    assert_eq!(top.ended(), Some(0));
+    assert_eq!(top.wait_for_exit(), Some(0));
     assert!(!top.sent().contains("38;5;") && !top.sent().contains("48;5;"), "{:?}", top.sent());
 }
 
 #[test]
 fn top_explains_why_it_needs_a_terminal() {
     let node = Node::new(free_port(), &[], "");
-    let ran = node.command(&["top"]).output().unwrap();
-    let text = String::from_utf8(ran.stderr).unwrap();
-    assert!(ran.status.code() == Some(2) && ran.stdout.is_empty(), "{text}");
+    let output = node.command(&["top"]).output().unwrap();
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{text}");
     assert!(text.contains("needs a terminal") && text.contains("imirror status"), "{text}");
 }

@@ -1,10 +1,10 @@
 //! Content that a node does not store gets the same revalidation and digest checks as content that it stores.
 
 use imirror_tests::content;
-use imirror_tests::http::Answer;
+use imirror_tests::http::Response;
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use super::repositories::{LIST, RELEASE, pool, publish, update};
 use super::site::{alive, member, site_at};
@@ -27,8 +27,8 @@ fn fill_disk(node: &Node) {
 }
 
 #[track_caller]
-fn assert_body(response: &Answer, body: &[u8]) {
-    let summary = (response.status, response.complete, response.body.len(), response.field("cache-status"));
+fn assert_body(response: &Response, body: &[u8]) {
+    let summary = (response.status, response.complete, response.body.len(), response.header("cache-status"));
     assert!(response.status == 200 && response.complete && response.body == body, "{summary:?}");
 }
 
@@ -94,7 +94,7 @@ fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
     update(&node, &origin);
     origin.put(&pool("hello"), Page::new(content(3, 100_000)));
     assert!(!node.get(&url).complete);
-    origin.put(&pool("hello"), Page::new(Vec::new()).with(Trouble::Status(503)));
+    origin.put(&pool("hello"), Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(503)));
     assert_eq!(node.get(&url).status, 503);
 }
 
@@ -121,7 +121,10 @@ fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
     publish(&origin, 1, &[("cut", &body), ("damaged", &content(2, 3_000_000))]);
     update(&full, &origin);
     fill_disk(&full);
-    origin.put(&pool("cut"), Page::new(body.clone()).without_validators().with(Trouble::CutAt(1_000_000, 1)));
+    origin.put(
+        &pool("cut"),
+        Page::new(body.clone()).without_validators().with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)),
+    );
     assert_body(&full.get(&origin.url(&pool("cut"))), &body);
     origin.put(&pool("damaged"), Page::new(with_flipped_bit(&content(2, 3_000_000))));
     let damaged = full.get(&origin.url(&pool("damaged")));

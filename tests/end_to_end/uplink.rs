@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, Connection, request};
+use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::namespace::Namespace;
-use imirror_tests::netns::on_loopback_alone;
+use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::squid::Squid;
 use imirror_tests::tls::Authority;
 
@@ -36,10 +36,10 @@ fn trusting(file: &std::path::Path, allow: &[&str], more: &str) -> Node {
 }
 
 /// Asserts that the response has the error `status` and returns its body.
-fn failure(answer: Answer, status: u16) -> String {
-    let text = String::from_utf8(answer.body).unwrap();
-    assert_eq!(answer.status, status, "{text}");
-    assert!(answer.complete);
+fn failure(response: Response, status: u16) -> String {
+    let text = String::from_utf8(response.body).unwrap();
+    assert_eq!(response.status, status, "{text}");
+    assert!(response.complete);
     text
 }
 
@@ -57,9 +57,9 @@ fn https_upstream_is_reachable_through_every_url_form() {
         (format!("http://HTTPS///{place}"), "HTTPS".into()),
         (format!("https://{place}"), origin.address().into()),
     ] {
-        let answer = request(&node.address(), "GET", &target, &host, &[]);
-        assert_eq!(answer.status, 200, "{target}: {}", String::from_utf8_lossy(&answer.body));
-        assert!(answer.body == body, "{target}");
+        let response = request(&node.address(), "GET", &target, &host, &[]);
+        assert_eq!(response.status, 200, "{target}: {}", String::from_utf8_lossy(&response.body));
+        assert!(response.body == body, "{target}");
     }
     assert_eq!(origin.sent(DEB), body.len(), "three ways, one download");
     let plain = node.get(&format!("http://{place}"));
@@ -70,12 +70,12 @@ fn https_upstream_is_reachable_through_every_url_form() {
 fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_stored() {
     let trusted = Authority::default();
     let file = bundle(&[&trusted]);
-    let troubles = [
+    let failures = [
         (trusted.server(ADDRESS, (2000, 2001)), "certificate expired", "must renew the certificate"),
         (trusted.server("other.example.org", YEARS), "other.example.org", "use a host name that"),
         (Authority::default().server(ADDRESS, YEARS), "UnknownIssuer", "SSL_CERT_FILE"),
     ];
-    for (identity, what, advice) in troubles {
+    for (identity, what, advice) in failures {
         let origin = Origin::start_tls(identity);
         origin.put(DEB, Page::new(content(1, 10_000)));
         let node = trusting(file.path(), &[origin.address()], "");
@@ -85,7 +85,7 @@ fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_store
             let text = failure(request(&node.address(), "GET", &path, &node.address(), &[]), 502);
             assert!(text.contains(origin.address()) && text.contains(what) && text.contains(advice), "{text}");
         }
-        assert!(origin.seen(DEB).is_empty() && node.objects().is_empty());
+        assert!(origin.requests(DEB).is_empty() && node.objects().is_empty());
     }
 }
 
@@ -104,8 +104,8 @@ fn certificate_authority_added_later_is_trusted_without_a_restart() {
 
 #[test]
 fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
-    let folder = tempfile::tempdir().unwrap();
-    let missing = folder.path().join("bundle.pem");
+    let dir = tempfile::tempdir().unwrap();
+    let missing = dir.path().join("bundle.pem");
     let authority = Authority::default();
     let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, YEARS)));
     let node = trusting(&missing, &[plain.address(), secure.address()], "");
@@ -114,9 +114,9 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     secure.put(DEB, Page::new(body.clone()));
     assert_eq!(node.get(&plain.url(DEB)).body, body);
     // The node starts serving before it has loaded the certificates, so wait for the warning.
-    node.wait_for_words("no trusted CA certificates");
-    let said = [node.log(), failure(node.get(&secure.url(DEB)), 502)];
-    for text in &said {
+    node.wait_for_log("no trusted CA certificates");
+    let output = [node.log(), failure(node.get(&secure.url(DEB)), 502)];
+    for text in &output {
         assert!(text.contains("no trusted CA certificates") && text.contains("SSL_CERT_FILE"), "{text}");
     }
     let doctor = node.doctor();
@@ -137,14 +137,14 @@ fn redirect_target_is_cached_under_the_requested_url() {
     let body = content(1, 100_000);
     second.put("/there/a_1.0_amd64.deb", Page::new(body.clone()));
     let target = second.url("/there/a_1.0_amd64.deb");
-    first.put(DEB, Page::new(Vec::new()).with(Trouble::MovedTo(target.clone())));
+    first.put(DEB, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(target.clone())));
     for _ in 0..2 {
-        let answer = node.get(&first.url(DEB));
-        assert!(answer.status == 200 && answer.field("location").is_none() && answer.body == body);
+        let response = node.get(&first.url(DEB));
+        assert!(response.status == 200 && response.header("location").is_none() && response.body == body);
     }
-    let asked = second.seen("/there/a_1.0_amd64.deb");
+    let asked = second.requests("/there/a_1.0_amd64.deb");
     assert_eq!(asked.len(), 2);
-    assert!(asked[1].fields.contains_key("if-none-match") && asked[1].sent == 0, "{:?}", asked[1]);
+    assert!(asked[1].headers.contains_key("if-none-match") && asked[1].sent == 0, "{:?}", asked[1]);
     let stored = |url: &str| {
         let looked_up = node.command(&["lookup", "--json", url]).output().unwrap();
         let found: serde_json::Value = serde_json::from_slice(&looked_up.stdout).unwrap();
@@ -159,15 +159,15 @@ fn redirect_to_a_forbidden_address_is_passed_to_the_client() {
     let (open, inner) = (Origin::start(), Origin::start());
     let node = Node::start(&[open.address()], "");
     inner.put(DEB, Page::new(content(1, 1000)));
-    open.put(DEB, Page::new(Vec::new()).with(Trouble::MovedTo(inner.url(DEB))));
-    let answer = node.get(&open.url(DEB));
-    assert_eq!((answer.status, answer.field("location")), (302, Some(inner.url(DEB).as_str())));
-    assert!(inner.seen(DEB).is_empty() && node.objects().is_empty());
+    open.put(DEB, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(inner.url(DEB))));
+    let response = node.get(&open.url(DEB));
+    assert_eq!((response.status, response.header("location")), (302, Some(inner.url(DEB).as_str())));
+    assert!(inner.requests(DEB).is_empty() && node.objects().is_empty());
 }
 
-/// Starts a DNS server on loopback that resolves every name to 127.0.0.1, or never responds if `answers` is false.
+/// Starts a DNS server on loopback that resolves every name to 127.0.0.1, or never responds if `responses` is false.
 /// Returns its query counter.
-fn name_server(ip: [u8; 4], answers: bool) -> Arc<AtomicUsize> {
+fn name_server(ip: [u8; 4], responses: bool) -> Arc<AtomicUsize> {
     let socket = UdpSocket::bind(SocketAddr::from((ip, 53))).unwrap();
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
@@ -178,14 +178,14 @@ fn name_server(ip: [u8; 4], answers: bool) -> Arc<AtomicUsize> {
             // A 12-byte header precedes the question, which is a zero-terminated name, a type and a class (RFC 1035,
             // section 4.1).
             let name = query[12..len].iter().position(|byte| *byte == 0).unwrap();
-            let question = &query[12..12 + name + 5];
-            let is_ipv4 = question[name + 1..name + 3] == [0, 1];
-            let mut answer = [&query[..2], &[0x81, 0x80, 0, 1, 0, u8::from(is_ipv4), 0, 0, 0, 0], question].concat();
+            let request = &query[12..12 + name + 5];
+            let is_ipv4 = request[name + 1..name + 3] == [0, 1];
+            let mut response = [&query[..2], &[0x81, 0x80, 0, 1, 0, u8::from(is_ipv4), 0, 0, 0, 0], request].concat();
             if is_ipv4 {
-                answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 127, 0, 0, 1]);
+                response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 127, 0, 0, 1]);
             }
-            if answers {
-                socket.send_to(&answer, from).unwrap();
+            if responses {
+                socket.send_to(&response, from).unwrap();
             }
         }
     });
@@ -194,10 +194,10 @@ fn name_server(ip: [u8; 4], answers: bool) -> Arc<AtomicUsize> {
 
 #[test]
 fn unresponsive_first_name_server_only_causes_a_delay() {
-    on_loopback_alone(|| {
+    with_loopback_only(|| {
         let (silent, good) = (name_server([127, 0, 0, 2], false), name_server([127, 0, 0, 3], true));
-        let (mounts, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-        let file = folder.path().join("resolv.conf");
+        let (mounts, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+        let file = dir.path().join("resolv.conf");
         std::fs::write(&file, "nameserver 127.0.0.2\nnameserver 127.0.0.3\n").unwrap();
         mounts.shell("mount --bind \"$1\" /etc/resolv.conf", &file);
         let origin = Origin::start();
@@ -207,8 +207,8 @@ fn unresponsive_first_name_server_only_causes_a_delay() {
         let port = origin.address().rsplit_once(':').unwrap().1;
         // Each name needs its own DNS lookup.
         for name in ["one", "two"] {
-            let answer = node.get(&format!("http://{name}.example.org:{port}{DEB}"));
-            assert_eq!(answer.status, 200, "{}", String::from_utf8_lossy(&answer.body));
+            let response = node.get(&format!("http://{name}.example.org:{port}{DEB}"));
+            assert_eq!(response.status, 200, "{}", String::from_utf8_lossy(&response.body));
         }
         assert!(silent.load(Ordering::SeqCst) >= 2 && good.load(Ordering::SeqCst) >= 2);
         let doctor = node.command(&["doctor"]).output().unwrap();
@@ -233,9 +233,9 @@ fn node_authenticates_to_a_parent_squid() {
         }
         assert_eq!(origin.sent(DEB), body.len());
     }
-    assert!(plain.seen(DEB)[0].fields["via"].contains("squid"), "{:?}", plain.seen(DEB)[0]);
-    assert!(!plain.seen(DEB)[0].fields.contains_key("proxy-authorization"));
-    assert!(!secure.seen(DEB)[0].fields["via"].contains("squid"), "nobody but the two ends reads https");
+    assert!(plain.requests(DEB)[0].headers["via"].contains("squid"), "{:?}", plain.requests(DEB)[0]);
+    assert!(!plain.requests(DEB)[0].headers.contains_key("proxy-authorization"));
+    assert!(!secure.requests(DEB)[0].headers["via"].contains("squid"), "nobody but the two ends reads https");
     squid.wait_for_log(&format!("GET {} lab", plain.url(DEB)));
     // Stopping the node closes the tunnel, which makes Squid log it.
     node.stop();
@@ -251,7 +251,7 @@ fn node_authenticates_to_a_parent_squid() {
         assert!(text.contains(&format!("the parent proxy {}", squid.address())), "{text}");
         assert!(text.contains("refused") && text.contains("[upstream] proxy"), "{text}");
     }
-    assert!(plain.seen("/b_1_all.deb").is_empty(), "never round the parent");
+    assert!(plain.requests("/b_1_all.deb").is_empty(), "never round the parent");
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn squid_refuses_a_wrong_password_and_so_does_the_node() {
         }
         assert!(node.objects().is_empty() && !node.log().contains("wrong"));
     }
-    assert!(plain.seen(DEB).is_empty() && secure.seen(DEB).is_empty());
+    assert!(plain.requests(DEB).is_empty() && secure.requests(DEB).is_empty());
 }
 
 #[test]
@@ -286,10 +286,10 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     let mut squid = Squid::start("lab", "secret");
     let node = Node::start(&[origin.address()], &format!("proxy = \"http://lab:secret@{}\"\n", squid.address()));
     let body = content(1, 3_000_000);
-    origin.put(DEB, Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
+    origin.put(DEB, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let mut client = Connection::open(&node.address());
     client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(DEB), origin.address()));
-    let (status, _) = client.head().unwrap();
+    let (status, _) = client.read_head().unwrap();
     let mut got = client.read(900_000);
     assert_eq!((status, got.len()), (200, 900_000));
     squid.stop();
@@ -297,8 +297,8 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     squid.run();
     got.extend(client.read(body.len() - got.len()));
     assert!(got == body, "{} bytes", got.len());
-    let asked = origin.seen(DEB);
-    let range = &asked.last().unwrap().fields["range"];
+    let asked = origin.requests(DEB);
+    let range = &asked.last().unwrap().headers["range"];
     let from: usize = range.trim_start_matches("bytes=").trim_end_matches('-').parse().unwrap();
     assert!(asked.len() == 2 && from >= 900_000, "taken up where it was: {range}");
 }
@@ -314,7 +314,7 @@ fn clients_tunnels_go_through_squid_with_the_nodes_password() {
     secure.put(DEB, Page::new(content(1, 100_000)));
     let mut client = Connection::open(&node.address());
     client.send(&format!("CONNECT {0} HTTP/1.1\r\nHost: {0}\r\n\r\n", secure.address()));
-    assert_eq!(client.head().unwrap().0, 200);
+    assert_eq!(client.read_head().unwrap().0, 200);
     drop(client);
     squid.wait_for_log(&format!("CONNECT {} lab", secure.address()));
 }
@@ -330,17 +330,17 @@ fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     }
     let name = find(&tree.path().join("repo"), ".rpm").pop().unwrap();
     let path = format!("/{}", name.strip_prefix(tree.path().join("repo")).unwrap().display());
-    secure.put(&path, Page::new(Vec::new()).with(Trouble::MovedTo(plain.url(&path))));
+    secure.put(&path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(plain.url(&path))));
     let file = bundle(&[&authority]);
     let node = trusting(file.path(), &[secure.address(), plain.address()], "");
     // No digest is known for this file yet.
-    let answer = request(&node.address(), "GET", &format!("/HTTPS///{}{path}", secure.address()), "any", &[]);
-    assert_eq!((answer.status, answer.field("location")), (302, Some(plain.url(&path).as_str())));
+    let response = request(&node.address(), "GET", &format!("/HTTPS///{}{path}", secure.address()), "any", &[]);
+    assert_eq!((response.status, response.header("location")), (302, Some(plain.url(&path).as_str())));
     let base = format!("baseurl=http://{}/HTTPS///{}", node.address(), secure.address());
     for _ in 0..2 {
-        let folder = tempfile::tempdir().unwrap();
-        run(&mut dnf_install(&base, folder.path()));
-        assert!(dnf_has(folder.path()) == package);
+        let dir = tempfile::tempdir().unwrap();
+        run(&mut dnf_install(&base, dir.path()));
+        assert!(dnf_has(dir.path()) == package);
     }
     assert_eq!(plain.sent(".rpm"), package.len(), "the second client gets it from the node");
 }

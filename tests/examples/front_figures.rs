@@ -43,9 +43,9 @@ backend central
 
 fn main() {
     raise_file_limit();
-    let mut wishes = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
-    let requests = wishes.next().unwrap_or(2000).max(10);
-    let tunnels = wishes.next().unwrap_or(5000);
+    let mut options = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
+    let requests = options.next().unwrap_or(2000).max(10);
+    let tunnels = options.next().unwrap_or(5000);
     let (plain, introduced) = (central(false), central(true));
     let listen = free_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{introduced}\"\n");
@@ -158,10 +158,10 @@ fn open(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Sends `question` and reads until the response ends with the same bytes as `answer`.
-fn ask(stream: &mut TcpStream, question: &str, answer: &str) {
-    stream.write_all(question.as_bytes()).unwrap();
-    let end = &answer.as_bytes()[answer.len().saturating_sub(5)..];
+/// Sends `request` and reads until the response ends with the same bytes as `response`.
+fn ask(stream: &mut TcpStream, request: &str, response: &str) {
+    stream.write_all(request.as_bytes()).unwrap();
+    let end = &response.as_bytes()[response.len().saturating_sub(5)..];
     let (mut read, mut buffer) = (Vec::new(), [0; 1024]);
     while !read.ends_with(end) {
         let len = stream.read(&mut buffer).unwrap();

@@ -18,7 +18,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use imirror_tests::content;
-use imirror_tests::node::{Node, free_port, processor_time};
+use imirror_tests::node::{Node, cpu_time, free_port};
 use rustix::net::{RecvFlags, recv};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
@@ -28,10 +28,10 @@ const PIECE: usize = 1 << 20;
 
 fn main() {
     let rounds = std::env::args().nth(1).map_or(15, |word| word.parse::<usize>().expect("a number")).max(1);
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let piece = content(1, PIECE);
-    write(&folder.path().join("package"), &piece, SIZE);
-    let origin = Nginx::start("", &format!("root {}; rewrite ^ /package break;", folder.path().display()));
+    write(&dir.path().join("package"), &piece, SIZE);
+    let origin = Nginx::start("", &format!("root {}; rewrite ^ /package break;", dir.path().display()));
     let upstream = origin.address;
     let nginx = Nginx::start(
         &format!("upstream origin {{ server {upstream}; keepalive 8; }}"),
@@ -41,7 +41,7 @@ fn main() {
     node.run();
 
     let (mut ours, mut theirs, mut hashing) = (Vec::new(), Vec::new(), Vec::new());
-    let spare = folder.path().join("spare");
+    let spare = dir.path().join("spare");
     let use_memory = || {
         for _ in 0..2 {
             write(&spare, &piece, 4 * SIZE);
@@ -79,10 +79,10 @@ fn main() {
 /// Returns the CPU time that a process spends on `work`, including any after the client has its response.
 fn cost(pid: u32, work: impl FnOnce()) -> Duration {
     let rest = || {
-        let mut last = processor_time(pid);
+        let mut last = cpu_time(pid);
         loop {
             std::thread::sleep(Duration::from_millis(300));
-            let now = processor_time(pid);
+            let now = cpu_time(pid);
             if now == last {
                 return now;
             }
@@ -121,15 +121,15 @@ fn say(who: &str, mut costs: Vec<Duration>) {
 
 /// A single-process nginx in a temporary directory. It is killed when dropped.
 struct Nginx {
-    folder: TempDir,
+    dir: TempDir,
     address: SocketAddr,
     process: Child,
 }
 
 impl Nginx {
     fn start(more: &str, location: &str) -> Self {
-        let (folder, address) = (tempfile::tempdir().unwrap(), free_port());
-        let path = folder.path().display();
+        let (dir, address) = (tempfile::tempdir().unwrap(), free_port());
+        let path = dir.path().display();
         let config = format!(
             "daemon off; master_process off; pid {path}/pid; error_log {path}/error.log; events {{}}
              http {{
@@ -141,11 +141,11 @@ impl Nginx {
                  server {{ listen {address}; location / {{ {location} }} }}
              }}"
         );
-        std::fs::write(folder.path().join("nginx.conf"), config).unwrap();
+        std::fs::write(dir.path().join("nginx.conf"), config).unwrap();
         let mut command = Command::new("/usr/sbin/nginx");
-        command.arg("-p").arg(folder.path()).arg("-c").arg(folder.path().join("nginx.conf"));
+        command.arg("-p").arg(dir.path()).arg("-c").arg(dir.path().join("nginx.conf"));
         let process = command.spawn().expect("nginx is installed");
-        let nginx = Self { folder, address, process };
+        let nginx = Self { dir, address, process };
         let deadline = Instant::now() + Duration::from_secs(10);
         while TcpStream::connect(address).is_err() {
             assert!(Instant::now() < deadline, "nginx does not start");
@@ -156,7 +156,7 @@ impl Nginx {
 
     /// Empties nginx's cache.
     fn forget(&self) {
-        for file in std::fs::read_dir(self.folder.path().join("cache")).unwrap() {
+        for file in std::fs::read_dir(self.dir.path().join("cache")).unwrap() {
             std::fs::remove_file(file.unwrap().path()).unwrap();
         }
     }

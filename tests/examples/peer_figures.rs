@@ -21,12 +21,12 @@ const SIZE: usize = 100_000;
 const SETTLING: Duration = Duration::from_secs(2);
 
 /// Timeout for all nodes to discover each other.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 fn main() {
-    let mut wishes = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
-    let objects = wishes.next().unwrap_or(500).max(10);
-    let nodes = wishes.next().unwrap_or(3).clamp(2, 200);
+    let mut options = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
+    let objects = options.next().unwrap_or(500).max(10);
+    let nodes = options.next().unwrap_or(3).clamp(2, 200);
     let origin = Origin::start();
     let paths = |kind: &str| -> Vec<String> {
         let path = |n| format!("/Packages/{kind}{n}-1-1.x86_64.rpm");
@@ -38,7 +38,7 @@ fn main() {
     let seeds = addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let site: Vec<Node> = addresses.iter().map(|address| start(&origin, *address, &seeds)).collect();
     let lone = start(&origin, free_port(), "");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     for node in &site {
         while node.status()["site"]["nodes"].as_array().unwrap().len() < nodes {
             assert!(Instant::now() < deadline, "they do not find each other");
@@ -105,7 +105,7 @@ impl<'a> Client<'a> {
         let (url, host) = (self.origin.url(path), self.origin.address());
         let began = Instant::now();
         self.connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-        let (status, _) = self.connection.head().unwrap();
+        let (status, _) = self.connection.read_head().unwrap();
         assert!(status == 200 && self.connection.read(1).len() == 1);
         let took = began.elapsed();
         assert_eq!(self.connection.read(SIZE - 1).len(), SIZE - 1);

@@ -30,8 +30,8 @@ struct Package {
 }
 
 fn main() {
-    let mut wishes = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
-    let mut wish = |default| wishes.next().unwrap_or(default).max(1);
+    let mut options = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
+    let mut wish = |default| options.next().unwrap_or(default).max(1);
     let (nodes, clients, line, uplink, list) = (wish(5), wish(4), wish(10), wish(40), wish(24));
     println!("{nodes} nodes with {clients} clients each, lines of {line} MiB/s, an uplink of {uplink} MiB/s");
     let lan = Lan::new(nodes + 1);
@@ -55,7 +55,7 @@ fn main() {
     let (most, mean) = (sent.iter().copied().fold(0.0, f64::max), sent.iter().sum::<f64>() / nodes as f64);
     println!("  busiest node / mean      {:>6.2}", most / mean);
     let copies = packages.iter().map(|package| origin.sent(&package.path)).sum::<usize>() as f64 / size;
-    let requests = packages.iter().map(|package| origin.seen(&package.path).len()).sum::<usize>();
+    let requests = packages.iter().map(|package| origin.requests(&package.path).len()).sum::<usize>();
     println!("  copies from upstream     {copies:>6.2} ({requests} requests for {} packages)", packages.len());
     drop(site);
     if std::env::var_os("IMIRROR_SITE_ONLY").is_some() {
@@ -78,7 +78,7 @@ fn publish(origin: &Origin, name: &str, bytes: usize) -> Vec<Package> {
     for (number, size) in SIZES.iter().cycle().enumerate() {
         let path = format!("/Packages/{name}{number}-1-1.x86_64.rpm");
         // A long lifetime stands in for repository metadata, which would spare the node from revalidating the package.
-        origin.put(&path, Page::new(content(number as u64, *size)).saying("Cache-Control: max-age=86400"));
+        origin.put(&path, Page::new(content(number as u64, *size)).with_header("Cache-Control: max-age=86400"));
         packages.push(Package { path, size: *size });
         left = left.saturating_sub(*size);
         if left == 0 {
@@ -108,8 +108,8 @@ fn fetch(
                     for Package { path, size } in packages {
                         let (url, host) = (origin.url(path), origin.address());
                         connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-                        let answer = connection.answer(false).expect("an answer");
-                        assert!(answer.status == 200 && answer.body.len() == *size, "{path}: {}", answer.status);
+                        let response = connection.read_response(false).expect("an answer");
+                        assert!(response.status == 200 && response.body.len() == *size, "{path}: {}", response.status);
                     }
                     began.elapsed()
                 })
@@ -129,8 +129,8 @@ fn start(lan: &Lan, place: usize) -> Node {
 }
 
 fn alive(node: &Node) -> usize {
-    let answer = node.ask("GET", "/-/api/status", &node.address(), &[]);
-    let status: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
+    let response = node.request("GET", "/-/api/status", &node.address(), &[]);
+    let status: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
     status["site"]["nodes"].as_array().unwrap().iter().filter(|node| node["state"] == "alive").count()
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::netns::Lan;
-use imirror_tests::node::{Node, processor_time};
+use imirror_tests::node::{Node, cpu_time};
 use imirror_tests::origin::{Origin, Page};
 use serde_json::Value;
 
@@ -23,11 +23,11 @@ const CLIENTS: usize = 4;
 const MB: usize = 1_000_000;
 
 fn main() {
-    let mut wishes = std::env::args().skip(1).map(|word| word.parse::<u64>().expect("a number"));
-    let nodes = wishes.next().unwrap_or(10).clamp(2, 200) as usize;
-    let idle = Duration::from_secs(wishes.next().unwrap_or(30).max(1));
+    let mut options = std::env::args().skip(1).map(|word| word.parse::<u64>().expect("a number"));
+    let nodes = options.next().unwrap_or(10).clamp(2, 200) as usize;
+    let idle = Duration::from_secs(options.next().unwrap_or(30).max(1));
     // Wait for gossip to settle, because nodes repeat updates for a minute.
-    let settling = Duration::from_secs(wishes.next().unwrap_or(75));
+    let settling = Duration::from_secs(options.next().unwrap_or(75));
     let lan = Lan::new(nodes);
     let origin = Origin::start_on(lan.uplink().listen());
     let alone = memory_alone(&lan);
@@ -84,7 +84,7 @@ fn one_for_all(origin: &Origin, site: &[Node]) {
     let what = format!("upstream requests for {} nodes x {CLIENTS} clients", some.len());
     say(
         &what,
-        origin.seen(path).len() as f64,
+        origin.requests(path).len() as f64,
         &format!("({:.3} copies)", origin.sent(path) as f64 / body.len() as f64),
     );
 }
@@ -92,7 +92,7 @@ fn one_for_all(origin: &Origin, site: &[Node]) {
 fn idling(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
     let sums = || {
         let wire = (0..site.len()).map(|place| lan.counted(place)).fold((0, 0), |(a, b), (c, d)| (a + c, b + d));
-        (wire, site.iter().map(|node| processor_time(node.pid())).sum::<Duration>())
+        (wire, site.iter().map(|node| cpu_time(node.pid())).sum::<Duration>())
     };
     let ((bytes, packets), busy) = sums();
     let began = Instant::now();
@@ -121,7 +121,7 @@ fn death_of_a_source(lan: &Lan, origin: &Origin, site: &mut [Node]) {
     let address = site[1].address().parse().unwrap();
     let mut client = Connection::over(lan.host(1).connect(address).unwrap());
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address()));
-    client.head().unwrap();
+    client.read_head().unwrap();
     client.read(10 * MB);
     site[0].kill();
     let died = Instant::now();
@@ -156,8 +156,8 @@ fn wait(site: &[Node], so: impl Fn(&Value) -> bool) {
 }
 
 fn status(node: &Node) -> Value {
-    let answer = node.ask("GET", "/-/api/status", &node.address(), &[]);
-    serde_json::from_slice(&answer.body).unwrap()
+    let response = node.request("GET", "/-/api/status", &node.address(), &[]);
+    serde_json::from_slice(&response.body).unwrap()
 }
 
 fn nodes_of(status: &Value) -> impl Iterator<Item = &Value> {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// Timeout for a response from the browser.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A browser with one open page.
 pub struct Browser {
@@ -81,11 +81,14 @@ impl Browser {
         }
         let sent = self.commands.write_all(format!("{command}\0").as_bytes());
         assert!(sent.is_ok(), "chromium-headless-shell does not run: is it installed?");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let message = self.messages.recv_timeout(deadline.saturating_duration_since(Instant::now()));
             let message = message.unwrap_or_else(|e| {
-                panic!("no answer to {command} ({e}); is chromium-headless-shell installed? {:?}", self.complaints())
+                panic!(
+                    "no answer to {command} ({e}); is chromium-headless-shell installed? {:?}",
+                    self.console_errors()
+                )
             });
             match message["id"].as_u64() {
                 Some(id) if id == self.last => {
@@ -105,7 +108,7 @@ impl Browser {
         let went = self.call("Page.navigate", json!({"url": url}));
         assert!(went["errorText"].is_null(), "{url}: {went}");
         while loaded(self) == before {
-            let message = self.messages.recv_timeout(PATIENCE).expect("the page is loaded");
+            let message = self.messages.recv_timeout(TIMEOUT).expect("the page is loaded");
             self.events.push_back(message);
         }
     }
@@ -139,7 +142,7 @@ impl Browser {
     }
 
     /// Sets the preferred colour scheme to `light` or `dark`.
-    pub fn prefer(&mut self, scheme: &str) {
+    pub fn set_colour_scheme(&mut self, scheme: &str) {
         let features = json!([{"name": "prefers-color-scheme", "value": scheme}]);
         self.call("Emulation.setEmulatedMedia", json!({"features": features}));
     }
@@ -160,16 +163,16 @@ impl Browser {
 
     /// Saves a screenshot for manual inspection in the directory that `PAGE_SCREENSHOTS` names, if it is set.
     pub fn screenshot(&mut self, name: &str) {
-        let Some(folder) = std::env::var_os("PAGE_SCREENSHOTS") else { return };
+        let Some(dir) = std::env::var_os("PAGE_SCREENSHOTS") else { return };
         let height = self.eval("document.documentElement.scrollHeight").as_u64().unwrap();
         let width = self.eval("innerWidth").as_u64().unwrap();
         let clip = json!({"x": 0, "y": 0, "width": width, "height": height, "scale": 1});
         let shot = self.call("Page.captureScreenshot", json!({"captureBeyondViewport": true, "clip": clip}));
-        std::fs::write(Path::new(&folder).join(format!("{name}.png")), base64(shot["data"].as_str().unwrap())).unwrap();
+        std::fs::write(Path::new(&dir).join(format!("{name}.png")), base64(shot["data"].as_str().unwrap())).unwrap();
     }
 
     /// Returns the console errors, console warnings and exceptions so far.
-    pub fn complaints(&self) -> Vec<String> {
+    pub fn console_errors(&self) -> Vec<String> {
         let complains = |event: &&Value| match event["method"].as_str().unwrap_or_default() {
             "Runtime.exceptionThrown" => true,
             "Runtime.consoleAPICalled" => {

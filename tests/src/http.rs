@@ -6,18 +6,18 @@ use std::time::Duration;
 
 /// A received response.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     /// The headers, with their names in lower case.
-    pub fields: Vec<(String, String)>,
+    pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
     /// Whether the body has its announced length or its final chunk.
     pub complete: bool,
 }
 
-impl Answer {
-    pub fn field(&self, name: &str) -> Option<&str> {
-        self.fields.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
+impl Response {
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 }
 
@@ -39,17 +39,17 @@ impl Connection {
     }
 
     /// Reads the status and headers of a response, leaving the body unread.
-    pub fn head(&mut self) -> Option<(u16, Vec<(String, String)>)> {
+    pub fn read_head(&mut self) -> Option<(u16, Vec<(String, String)>)> {
         let mut line = String::new();
         self.0.read_line(&mut line).ok().filter(|n| *n > 0)?;
         let status = line.split(' ').nth(1)?.parse().ok()?;
-        let mut fields = Vec::new();
+        let mut headers = Vec::new();
         loop {
             let mut line = String::new();
             self.0.read_line(&mut line).ok().filter(|n| *n > 0)?;
             match line.trim_end().split_once(':') {
-                Some((name, value)) => fields.push((name.to_ascii_lowercase(), value.trim().to_owned())),
-                None => return Some((status, fields)),
+                Some((name, value)) => headers.push((name.to_ascii_lowercase(), value.trim().to_owned())),
+                None => return Some((status, headers)),
             }
         }
     }
@@ -63,20 +63,20 @@ impl Connection {
     }
 
     /// Reads a complete response. Set `head_only` for the response to a HEAD request.
-    pub fn answer(&mut self, head_only: bool) -> Option<Answer> {
-        let (status, fields) = self.head()?;
-        let field = |name: &str| fields.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
-        let length = field("content-length").and_then(|v| v.parse::<usize>().ok());
+    pub fn read_response(&mut self, head_only: bool) -> Option<Response> {
+        let (status, headers) = self.read_head()?;
+        let header = |name: &str| headers.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
+        let length = header("content-length").and_then(|v| v.parse::<usize>().ok());
         let (body, complete) = if head_only || status == 304 || status == 204 {
             (Vec::new(), true)
-        } else if field("transfer-encoding").is_some() {
+        } else if header("transfer-encoding").is_some() {
             self.chunks()
         } else {
             let body = self.read(length.unwrap_or(usize::MAX >> 20));
             let complete = length.is_none_or(|length| body.len() == length);
             (body, complete)
         };
-        Some(Answer { status, fields, body, complete })
+        Some(Response { status, headers, body, complete })
     }
 
     fn chunks(&mut self) -> (Vec<u8>, bool) {
@@ -99,14 +99,14 @@ impl Connection {
     }
 }
 
-/// Sends one request on a new connection. Each element of `fields` is a complete header line.
-pub fn request(address: &str, method: &str, target: &str, host: &str, fields: &[&str]) -> Answer {
-    request_over(Connection::open(address), method, target, host, fields)
+/// Sends one request on a new connection. Each element of `headers` is a complete header line.
+pub fn request(address: &str, method: &str, target: &str, host: &str, headers: &[&str]) -> Response {
+    request_over(Connection::open(address), method, target, host, headers)
 }
 
 /// Sends one request with `Connection: close` on an existing connection.
-pub fn request_over(mut connection: Connection, method: &str, target: &str, host: &str, fields: &[&str]) -> Answer {
-    let fields: String = fields.iter().map(|line| format!("{line}\r\n")).collect();
-    connection.send(&format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{fields}Connection: close\r\n\r\n"));
-    connection.answer(method == "HEAD").expect("an answer")
+pub fn request_over(mut connection: Connection, method: &str, target: &str, host: &str, headers: &[&str]) -> Response {
+    let headers: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
+    connection.send(&format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n"));
+    connection.read_response(method == "HEAD").expect("an answer")
 }

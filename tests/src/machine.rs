@@ -155,10 +155,10 @@ impl Machine {
 
     /// Runs a shell line in the container and returns its output. Panics if it fails.
     pub fn shell(&self, line: &str) -> String {
-        let ran = self.command(line).output().unwrap();
-        let said = String::from_utf8_lossy(&ran.stdout).into_owned();
-        assert!(ran.status.success(), "{line}\n{said}{}", String::from_utf8_lossy(&ran.stderr));
-        said
+        let output = self.command(line).output().unwrap();
+        let message = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "{line}\n{message}{}", String::from_utf8_lossy(&output.stderr));
+        message
     }
 
     /// Waits until `done` returns true. Panics after 60 seconds.
@@ -174,8 +174,8 @@ impl Machine {
 impl Drop for Machine {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let said = self.command("journalctl --no-pager --lines 100 2>&1").output().map(|said| said.stdout);
-            eprintln!("--- the journal ---\n{}", String::from_utf8_lossy(&said.unwrap_or_default()));
+            let output = self.command("journalctl --no-pager --lines 100 2>&1").output().map(|output| output.stdout);
+            eprintln!("--- the journal ---\n{}", String::from_utf8_lossy(&output.unwrap_or_default()));
         }
         drop(self.holder.stdin.take());
         let _ = self.holder.wait();

@@ -38,14 +38,14 @@ impl Namespace {
 
     /// Runs a shell line in the namespace, with `path` as `$1`.
     pub fn shell(&self, line: &str, path: &Path) {
-        let ran = self.command("sh").args(["-ec", line, "sh"]).arg(path).output().unwrap();
-        assert!(ran.status.success(), "{line}: {ran:?}");
+        let output = self.command("sh").args(["-ec", line, "sh"]).arg(path).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
     }
 
     /// Creates a directory and mounts an empty tmpfs on it.
-    pub fn mount_memory(&self, folder: &Path, options: &str) {
-        std::fs::create_dir_all(folder).unwrap();
-        self.shell(&format!("mount -t tmpfs -o {options} tmpfs \"$1\""), folder);
+    pub fn mount_memory(&self, dir: &Path, options: &str) {
+        std::fs::create_dir_all(dir).unwrap();
+        self.shell(&format!("mount -t tmpfs -o {options} tmpfs \"$1\""), dir);
     }
 
     /// Translates a path in the namespace into one that this process can open.

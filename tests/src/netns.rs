@@ -28,7 +28,7 @@ done";
 
 /// The script that creates the bridge and `$1` hosts, without IPv4 if `$2` is empty. Duplicate address detection is
 /// disabled so that addresses are usable immediately.
-const CABLING: &str = "
+const SETUP_SCRIPT: &str = "
 no_dad() { ip netns exec \"$1\" sh -c 'echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad'; }
 echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad
 ip link set lo up
@@ -61,7 +61,7 @@ table bridge lan {
 END";
 
 /// Runs a test on a thread in a new network namespace that has only loopback. Child processes inherit the namespace.
-pub fn on_loopback_alone(test: impl FnOnce() + Send + 'static) {
+pub fn with_loopback_only(test: impl FnOnce() + Send + 'static) {
     let inside = move || {
         #[expect(deprecated, reason = "deprecated for what it does to file descriptors, which are not touched here")]
         rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNET).expect("network namespaces need root");
@@ -120,7 +120,7 @@ impl Lan {
         };
         let uplink = Host { namespace: process.join("ns/net"), address: address(254) };
         let lan = Self { hosts: (1..=n).map(host).collect(), uplink, holder };
-        lan.shell(CABLING, &[&n.to_string(), if ipv4 { "4" } else { "" }]);
+        lan.shell(SETUP_SCRIPT, &[&n.to_string(), if ipv4 { "4" } else { "" }]);
         lan
     }
 
@@ -162,14 +162,14 @@ impl Lan {
     }
 
     /// Partitions the network, dropping all packets between `these` and `those`.
-    pub fn part(&self, these: &[usize], those: &[usize]) {
+    pub fn partition(&self, these: &[usize], those: &[usize]) {
         for (a, b) in these.iter().flat_map(|a| those.iter().map(move |b| (number(*a), number(*b)))) {
             self.shell("nft add element bridge lan apart \"{ p$1 . p$2, p$2 . p$1 }\"", &[&a, &b]);
         }
     }
 
-    /// Undoes every [`Self::part`].
-    pub fn unite(&self) {
+    /// Undoes every [`Self::partition`].
+    pub fn remove_partitions(&self) {
         self.shell("nft flush set bridge lan apart", &[]);
     }
 
@@ -191,9 +191,9 @@ impl Lan {
     pub fn shell(&self, lines: &str, arguments: &[&str]) -> String {
         let mut command = Command::new("nsenter");
         command.args(["--net", "--mount", "--target", &self.holder.id().to_string(), "--", "sh", "-ec", lines, "sh"]);
-        let ran = command.args(arguments).output().unwrap();
-        assert!(ran.status.success(), "{lines} {arguments:?}: {}", String::from_utf8_lossy(&ran.stderr));
-        String::from_utf8(ran.stdout).unwrap()
+        let output = command.args(arguments).output().unwrap();
+        assert!(output.status.success(), "{lines} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
     }
 }
 

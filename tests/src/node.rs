@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use tempfile::TempDir;
 
-use crate::http::{Answer, Connection, request_over};
+use crate::http::{Connection, Response, request_over};
 use crate::namespace::Namespace;
 use crate::netns::Host;
 
@@ -42,9 +42,9 @@ impl Node {
 
     /// Configures a node without starting it.
     pub fn new(address: SocketAddr, allow: &[&str], more: &str) -> Self {
-        Self::configured(address, |folders| {
+        Self::configured(address, |dirs| {
             format!(
-                "name = \"lab1\"\nlisten = \"{address}\"\n{folders}[site]\nmdns = false\n\
+                "name = \"lab1\"\nlisten = \"{address}\"\n{dirs}[site]\nmdns = false\n\
                  [upstream]\nallow = {allow:?}\n{more}"
             )
         })
@@ -53,9 +53,8 @@ impl Node {
     /// Configures a node on a host of a [`crate::netns::Lan`] without starting it. Network settings keep their
     /// defaults. `more` is appended to the configuration and must consist of TOML tables.
     pub fn on(host: &Host, name: &str, more: &str) -> Self {
-        let mut node = Self::configured(SocketAddr::new(host.address(), 3142), |folders| {
-            format!("name = \"{name}\"\n{folders}{more}")
-        });
+        let mut node =
+            Self::configured(SocketAddr::new(host.address(), 3142), |dirs| format!("name = \"{name}\"\n{dirs}{more}"));
         node.host = Some(host.clone());
         node
     }
@@ -63,8 +62,8 @@ impl Node {
     fn configured(address: SocketAddr, config: impl FnOnce(&str) -> String) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().display();
-        let folders = format!("state_dir = \"{path}/state\"\ncache_dir = \"{path}/cache\"\ncache_size = \"1GiB\"\n");
-        std::fs::write(dir.path().join("imirror.toml"), config(&folders)).unwrap();
+        let dirs = format!("state_dir = \"{path}/state\"\ncache_dir = \"{path}/cache\"\ncache_size = \"1GiB\"\n");
+        std::fs::write(dir.path().join("imirror.toml"), config(&dirs)).unwrap();
         Self { dir, address, process: None, environment: Vec::new(), namespace: None, host: None, wrapper: Vec::new() }
     }
 
@@ -80,7 +79,7 @@ impl Node {
     }
 
     /// Runs the binary under a wrapper command, such as `env`.
-    pub fn under(mut self, wrapper: &[&str]) -> Self {
+    pub fn wrapped_in(mut self, wrapper: &[&str]) -> Self {
         self.wrapper = wrapper.iter().map(ToString::to_string).collect();
         self
     }
@@ -99,7 +98,7 @@ impl Node {
             if self.connect().is_ok() {
                 // The kernel accepts connections before the node is ready, so wait for a response. Any status will do,
                 // including 403.
-                self.ask("GET", "/-/health", &self.address(), &[]);
+                self.request("GET", "/-/health", &self.address(), &[]);
                 return;
             }
             let ended = self.process.as_mut().and_then(|p| p.try_wait().unwrap());
@@ -165,19 +164,19 @@ impl Node {
     }
 
     /// Sends a GET request for `url` through the node.
-    pub fn get(&self, url: &str) -> Answer {
+    pub fn get(&self, url: &str) -> Response {
         self.get_with(url, &[])
     }
 
-    pub fn get_with(&self, url: &str, fields: &[&str]) -> Answer {
+    pub fn get_with(&self, url: &str, headers: &[&str]) -> Response {
         let host = url.split('/').nth(2).unwrap();
-        self.ask("GET", url, host, fields)
+        self.request("GET", url, host, headers)
     }
 
     /// Sends a request to the node from its own host.
-    pub fn ask(&self, method: &str, target: &str, host: &str, fields: &[&str]) -> Answer {
+    pub fn request(&self, method: &str, target: &str, host: &str, headers: &[&str]) -> Response {
         let stream = self.connect().expect("the node accepts connections");
-        request_over(Connection::over(stream), method, target, host, fields)
+        request_over(Connection::over(stream), method, target, host, headers)
     }
 
     fn connect(&self) -> std::io::Result<TcpStream> {
@@ -215,7 +214,7 @@ impl Node {
     }
 
     /// Waits until the node's log contains `words`.
-    pub fn wait_for_words(&self, words: &str) {
+    pub fn wait_for_log(&self, words: &str) {
         self.wait_for(|| self.log().contains(words));
     }
 
@@ -234,17 +233,17 @@ impl Node {
     }
 
     /// Waits for the process to exit and returns its exit code.
-    pub fn ended(&mut self) -> Option<i32> {
+    pub fn wait_for_exit(&mut self) -> Option<i32> {
         self.process.take().unwrap().wait().unwrap().code()
     }
 
     /// Returns the paths of the cached objects' content files.
     pub fn objects(&self) -> Vec<PathBuf> {
         let mut found = Vec::new();
-        let folder = self.dir.path().join("cache/objects");
-        let folder = self.namespace.as_ref().map_or(folder.clone(), |namespace| namespace.path(&folder));
-        for folder in std::fs::read_dir(folder).unwrap() {
-            for file in std::fs::read_dir(folder.unwrap().path()).unwrap() {
+        let dir = self.dir.path().join("cache/objects");
+        let dir = self.namespace.as_ref().map_or(dir.clone(), |namespace| namespace.path(&dir));
+        for dir in std::fs::read_dir(dir).unwrap() {
+            for file in std::fs::read_dir(dir.unwrap().path()).unwrap() {
                 let path = file.unwrap().path();
                 if path.extension().is_none() {
                     found.push(path);
@@ -265,7 +264,7 @@ impl Drop for Node {
 }
 
 /// Returns the CPU time of a process with 10 ms resolution (`utime` plus `stime` in `/proc/PID/stat`, see proc(5)).
-pub fn processor_time(pid: u32) -> Duration {
+pub fn cpu_time(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
     // Skip past the process name, which is in parentheses and may contain any character.
     let ticks = stat.rsplit(')').next().into_iter().flat_map(str::split_whitespace).skip(11).take(2);

@@ -23,14 +23,14 @@ pub struct Page {
     pub times: usize,
     pub etag: Option<String>,
     pub modified: Option<String>,
-    pub trouble: Trouble,
+    pub misbehaviour: Misbehaviour,
     /// Additional response header lines.
-    pub fields: Vec<String>,
+    pub headers: Vec<String>,
 }
 
 /// A fault or unusual behaviour to inject into a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Trouble {
+pub enum Misbehaviour {
     None,
     /// Responds with this status and a short text.
     Status(u16),
@@ -49,7 +49,7 @@ pub enum Trouble {
     /// Responds with 304 even to unconditional requests.
     AlwaysNotModified,
     /// Sends nothing, not even headers, until `release` is called.
-    Mute,
+    NoResponse,
     /// Redirects to this URL with 302.
     MovedTo(String),
     /// Omits `Content-Length` and ends the body by closing the connection.
@@ -60,11 +60,11 @@ pub enum Trouble {
 
 /// A request that the server has received.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct RecordedRequest {
     pub method: String,
     pub path: String,
     /// The headers, with their names in lower case.
-    pub fields: HashMap<String, String>,
+    pub headers: HashMap<String, String>,
     pub body: Vec<u8>,
     /// The number of body bytes sent in response.
     pub sent: usize,
@@ -78,7 +78,7 @@ struct Shared {
     address: String,
     scheme: &'static str,
     pages: Mutex<HashMap<String, Page>>,
-    seen: Mutex<Vec<Seen>>,
+    seen: Mutex<Vec<RecordedRequest>>,
     released: (Mutex<bool>, Condvar),
     down: AtomicBool,
     connections: AtomicUsize,
@@ -95,18 +95,18 @@ impl Page {
             status: 200,
             body: Arc::new(body),
             times: 1,
-            trouble: Trouble::None,
-            fields: Vec::new(),
+            misbehaviour: Misbehaviour::None,
+            headers: Vec::new(),
         }
     }
 
-    pub fn with(self, trouble: Trouble) -> Self {
-        Self { trouble, ..self }
+    pub fn with_misbehaviour(self, failure: Misbehaviour) -> Self {
+        Self { misbehaviour: failure, ..self }
     }
 
     /// Adds a response header line.
-    pub fn saying(mut self, line: &str) -> Self {
-        self.fields.push(line.into());
+    pub fn with_header(mut self, line: &str) -> Self {
+        self.headers.push(line.into());
         self
     }
 
@@ -194,12 +194,12 @@ impl Origin {
 
     /// Serves all files under `root` at their relative paths.
     pub fn put_tree(&self, root: &std::path::Path) {
-        let mut folders = vec![root.to_owned()];
-        while let Some(folder) = folders.pop() {
-            for file in std::fs::read_dir(folder).unwrap() {
+        let mut dirs = vec![root.to_owned()];
+        while let Some(dir) = dirs.pop() {
+            for file in std::fs::read_dir(dir).unwrap() {
                 let path = file.unwrap().path();
                 if path.is_dir() {
-                    folders.push(path);
+                    dirs.push(path);
                 } else {
                     let name = format!("/{}", path.strip_prefix(root).unwrap().display());
                     self.put(&name, Page::new(std::fs::read(&path).unwrap()));
@@ -231,7 +231,7 @@ impl Origin {
     }
 
     /// Returns the requests received for `path` so far.
-    pub fn seen(&self, path: &str) -> Vec<Seen> {
+    pub fn requests(&self, path: &str) -> Vec<RecordedRequest> {
         self.0.seen.lock().unwrap().iter().filter(|seen| seen.path == path).cloned().collect()
     }
 
@@ -275,46 +275,54 @@ impl Origin {
                 (all.len() - 1, self.0.pages.lock().unwrap().get(&seen.path).cloned())
             };
             let count = |sent| self.0.seen.lock().unwrap()[index].sent += sent;
-            if !self.answer(reader.get_mut(), &seen, page, count) {
+            if !self.respond(reader.get_mut(), &seen, page, count) {
                 return;
             }
         }
     }
 
     /// Responds to one request and returns whether the connection can be reused.
-    fn answer(&self, stream: &mut impl Write, seen: &Seen, page: Option<Page>, count: impl Fn(usize)) -> bool {
+    fn respond(
+        &self,
+        stream: &mut impl Write,
+        seen: &RecordedRequest,
+        page: Option<Page>,
+        count: impl Fn(usize),
+    ) -> bool {
         let Some(page) = page else { return short(stream, 404, "not here\n") };
-        match &page.trouble {
-            Trouble::NotForNodes if seen.fields.contains_key("via") => return short(stream, 403, "not for you\n"),
-            Trouble::Status(status) => return short(stream, *status, "trouble\n"),
-            Trouble::MovedTo(url) => {
+        match &page.misbehaviour {
+            Misbehaviour::NotForNodes if seen.headers.contains_key("via") => {
+                return short(stream, 403, "not for you\n");
+            }
+            Misbehaviour::Status(status) => return short(stream, *status, "trouble\n"),
+            Misbehaviour::MovedTo(url) => {
                 let head = format!("HTTP/1.1 302 Found\r\nLocation: {url}\r\nContent-Length: 0\r\n\r\n");
                 return stream.write_all(head.as_bytes()).is_ok();
             }
             _ => {}
         }
-        if page.trouble == Trouble::Mute {
+        if page.misbehaviour == Misbehaviour::NoResponse {
             self.wait_for_release();
         }
         let mut head = String::new();
         if seen.method == "POST" || seen.method == "PUT" {
-            page.fields.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
+            page.headers.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
             let text = format!("{} {}", seen.method, sha256(&seen.body));
             let head = format!("HTTP/1.1 201 Created\r\n{head}Content-Length: {}\r\n\r\n{text}", text.len());
             return stream.write_all(head.as_bytes()).is_ok();
         }
         page.etag.iter().for_each(|tag| head.push_str(&format!("ETag: {tag}\r\n")));
         page.modified.iter().for_each(|date| head.push_str(&format!("Last-Modified: {date}\r\n")));
-        page.fields.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
+        page.headers.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
         let matches = |name: &str, ours: &Option<String>| {
-            let named = seen.fields.get(name).zip(ours.as_ref());
+            let named = seen.headers.get(name).zip(ours.as_ref());
             // Compare the whole value first, because a date contains a comma.
             named.is_some_and(|(named, ours)| named == ours || named.split(", ").any(|tag| tag == ours))
         };
-        let condition = seen.fields.contains_key("if-none-match");
-        let current = match page.trouble {
-            Trouble::NotModified => condition || seen.fields.contains_key("if-modified-since"),
-            Trouble::AlwaysNotModified => true,
+        let condition = seen.headers.contains_key("if-none-match");
+        let current = match page.misbehaviour {
+            Misbehaviour::NotModified => condition || seen.headers.contains_key("if-modified-since"),
+            Misbehaviour::AlwaysNotModified => true,
             _ => matches("if-none-match", &page.etag) || !condition && matches("if-modified-since", &page.modified),
         };
         if current {
@@ -322,10 +330,10 @@ impl Origin {
         }
         let total = page.body.len() * page.times;
         let current = seen
-            .fields
+            .headers
             .get("if-range")
             .is_none_or(|v| Some(v) == page.etag.as_ref() || Some(v) == page.modified.as_ref());
-        let range = seen.fields.get("range").filter(|_| current && page.trouble != Trouble::NoRanges);
+        let range = seen.headers.get("range").filter(|_| current && page.misbehaviour != Misbehaviour::NoRanges);
         let (start, end) = match range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-')) {
             Some((first, last)) => {
                 let end = last.parse::<usize>().map_or(total, |last| (last + 1).min(total));
@@ -343,10 +351,10 @@ impl Origin {
             }
             None => &format!("{} Status", page.status),
         };
-        let announced = end - start + if page.trouble == Trouble::TooShort { 1000 } else { 0 };
-        let length = match page.trouble {
-            Trouble::NoLength => "Connection: close".into(),
-            Trouble::Chunked => "Transfer-Encoding: chunked".into(),
+        let announced = end - start + if page.misbehaviour == Misbehaviour::TooShort { 1000 } else { 0 };
+        let length = match page.misbehaviour {
+            Misbehaviour::NoLength => "Connection: close".into(),
+            Misbehaviour::Chunked => "Transfer-Encoding: chunked".into(),
             _ => format!("Content-Length: {announced}"),
         };
         let head = format!("HTTP/1.1 {status}\r\n{head}{length}\r\n\r\n");
@@ -359,7 +367,7 @@ impl Origin {
     fn send(
         &self,
         stream: &mut impl Write,
-        seen: &Seen,
+        seen: &RecordedRequest,
         page: &Page,
         start: usize,
         end: usize,
@@ -368,14 +376,14 @@ impl Origin {
         let mut at = start;
         while at < end {
             let mut until = end.min(at + 64 * 1024);
-            match page.trouble {
-                Trouble::CutAt(cut, times) if self.seen(&seen.path).len() <= times => {
+            match page.misbehaviour {
+                Misbehaviour::CutAt(cut, times) if self.requests(&seen.path).len() <= times => {
                     if at >= cut {
                         return false;
                     }
                     until = until.min(cut);
                 }
-                Trouble::StallAt(stall) => {
+                Misbehaviour::StallAt(stall) => {
                     if at >= stall {
                         self.wait_for_release();
                     } else {
@@ -387,8 +395,8 @@ impl Origin {
             let in_body = at % page.body.len();
             until = until.min(at - in_body + page.body.len());
             let piece = &page.body[in_body..in_body + until - at];
-            let written = match page.trouble {
-                Trouble::Chunked => write_chunk(stream, piece),
+            let written = match page.misbehaviour {
+                Misbehaviour::Chunked => write_chunk(stream, piece),
                 _ => stream.write_all(piece),
             };
             if written.is_err() {
@@ -397,10 +405,10 @@ impl Origin {
             count(until - at);
             at = until;
         }
-        if page.trouble == Trouble::Chunked && write_chunk(stream, &[]).is_err() {
+        if page.misbehaviour == Misbehaviour::Chunked && write_chunk(stream, &[]).is_err() {
             return false;
         }
-        !matches!(page.trouble, Trouble::TooShort | Trouble::NoLength)
+        !matches!(page.misbehaviour, Misbehaviour::TooShort | Misbehaviour::NoLength)
     }
 }
 
@@ -412,29 +420,29 @@ fn write_chunk(stream: &mut impl Write, piece: &[u8]) -> std::io::Result<()> {
 }
 
 fn short(stream: &mut impl Write, status: u16, text: &str) -> bool {
-    let answer = format!("HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n\r\n{text}", text.len());
-    stream.write_all(answer.as_bytes()).is_ok()
+    let response = format!("HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n\r\n{text}", text.len());
+    stream.write_all(response.as_bytes()).is_ok()
 }
 
-pub(crate) fn read_request(reader: &mut impl BufRead) -> Option<Seen> {
+pub(crate) fn read_request(reader: &mut impl BufRead) -> Option<RecordedRequest> {
     let mut line = String::new();
     reader.read_line(&mut line).ok().filter(|n| *n > 0)?;
     let mut words = line.split(' ');
     let (method, path) = (words.next()?.to_owned(), words.next()?.to_owned());
-    let mut fields = HashMap::new();
+    let mut headers = HashMap::new();
     loop {
         let mut line = String::new();
         reader.read_line(&mut line).ok().filter(|n| *n > 0)?;
         match line.trim_end().split_once(':') {
-            Some((name, value)) => fields.insert(name.to_ascii_lowercase(), value.trim().to_owned()),
+            Some((name, value)) => headers.insert(name.to_ascii_lowercase(), value.trim().to_owned()),
             None => break,
         };
     }
     let mut body = Vec::new();
-    if let Some(length) = fields.get("content-length").and_then(|v| v.parse::<usize>().ok()) {
+    if let Some(length) = headers.get("content-length").and_then(|v| v.parse::<usize>().ok()) {
         body.resize(length, 0);
         reader.read_exact(&mut body).ok()?;
-    } else if fields.contains_key("transfer-encoding") {
+    } else if headers.contains_key("transfer-encoding") {
         loop {
             let mut line = String::new();
             reader.read_line(&mut line).ok()?;
@@ -447,5 +455,5 @@ pub(crate) fn read_request(reader: &mut impl BufRead) -> Option<Seen> {
             body.extend_from_slice(&chunk[..length]);
         }
     }
-    Some(Seen { method, path, fields, body, sent: 0 })
+    Some(RecordedRequest { method, path, headers, body, sent: 0 })
 }

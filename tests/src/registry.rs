@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::origin::{Seen, read_request};
+use crate::origin::{RecordedRequest, read_request};
 use crate::sha256;
 use crate::tls::Authority;
 
@@ -16,7 +16,7 @@ const YEARS: (i32, i32) = (2000, 2100);
 
 /// A fault to inject into a response.
 #[derive(Debug, Clone)]
-pub enum Trouble {
+pub enum Misbehaviour {
     /// Responds with this status and header line.
     Status(u16, &'static str),
     /// Closes the connection at this content offset.
@@ -38,8 +38,8 @@ struct Shared {
     private: Mutex<HashSet<String>>,
     /// Single-use blob URLs that have been issued but not yet used.
     signed: Mutex<HashSet<String>>,
-    trouble: Mutex<Vec<(String, Trouble, usize)>>,
-    seen: Mutex<Vec<Seen>>,
+    misbehaviour: Mutex<Vec<(String, Misbehaviour, usize)>>,
+    seen: Mutex<Vec<RecordedRequest>>,
     down: AtomicBool,
 }
 
@@ -68,7 +68,7 @@ impl Registry {
             tags: Mutex::default(),
             private: Mutex::default(),
             signed: Mutex::default(),
-            trouble: Mutex::default(),
+            misbehaviour: Mutex::default(),
             seen: Mutex::default(),
             down: AtomicBool::new(false),
         }));
@@ -124,7 +124,7 @@ impl Registry {
     }
 
     /// Makes a repository private, so that anonymous requests get 401.
-    pub fn close(&self, repository: &str) {
+    pub fn make_private(&self, repository: &str) {
         self.0.private.lock().unwrap().insert(repository.into());
     }
 
@@ -134,23 +134,23 @@ impl Registry {
     }
 
     /// Injects a fault into the next `times` GET requests whose path contains `part`.
-    pub fn trouble(&self, part: &str, trouble: Trouble, times: usize) {
-        self.0.trouble.lock().unwrap().push((part.into(), trouble, times));
+    pub fn misbehave(&self, part: &str, failure: Misbehaviour, times: usize) {
+        self.0.misbehaviour.lock().unwrap().push((part.into(), failure, times));
     }
 
-    pub fn mend(&self) {
-        self.0.trouble.lock().unwrap().clear();
+    pub fn stop_misbehaving(&self) {
+        self.0.misbehaviour.lock().unwrap().clear();
     }
 
     /// Returns the requests with this method whose path contains `part`.
-    pub fn seen(&self, method: &str, part: &str) -> Vec<Seen> {
+    pub fn requests(&self, method: &str, part: &str) -> Vec<RecordedRequest> {
         let seen = self.0.seen.lock().unwrap();
         seen.iter().filter(|seen| seen.method == method && seen.path.contains(part)).cloned().collect()
     }
 
     /// Returns the number of content bytes sent for a blob or manifest.
     pub fn sent(&self, digest: &str) -> usize {
-        self.seen("GET", digest).iter().map(|seen| seen.sent).sum()
+        self.requests("GET", digest).iter().map(|seen| seen.sent).sum()
     }
 
     fn serve(&self, stream: impl Read + Write) {
@@ -161,7 +161,7 @@ impl Registry {
                 all.push(seen.clone());
                 all.len() - 1
             };
-            let sent = self.answer(reader.get_mut(), &seen);
+            let sent = self.respond(reader.get_mut(), &seen);
             self.0.seen.lock().unwrap()[index].sent = sent.unwrap_or_else(|sent| sent);
             if sent.is_err() {
                 return;
@@ -171,9 +171,9 @@ impl Registry {
 
     /// Responds to one request and returns the number of content bytes sent. `Err` means that the connection cannot be
     /// reused.
-    fn answer(&self, stream: &mut impl Write, seen: &Seen) -> Result<usize, usize> {
-        let trouble = self.next_trouble(seen);
-        if let Some(Trouble::Status(status, line)) = trouble {
+    fn respond(&self, stream: &mut impl Write, seen: &RecordedRequest) -> Result<usize, usize> {
+        let failure = self.next_misbehaviour(seen);
+        if let Some(Misbehaviour::Status(status, line)) = failure {
             return short(stream, seen, status, line, "trouble");
         }
         if let Some(query) = seen.path.strip_prefix("/token?") {
@@ -184,7 +184,7 @@ impl Registry {
         }
         if self.0.signed.lock().unwrap().remove(&seen.path) {
             let digest = seen.path.trim_start_matches('/').split('?').next().unwrap();
-            return self.send(stream, seen, digest, "application/octet-stream", trouble);
+            return self.send(stream, seen, digest, "application/octet-stream", failure);
         }
         let challenge = format!("WWW-Authenticate: Bearer realm=\"https://{}/token\",service=\"lab\"", self.0.name);
         if seen.path == "/v2/" {
@@ -195,7 +195,7 @@ impl Registry {
             return short(stream, seen, 403, "X-Error: expired", "");
         };
         let token = format!("Bearer repository:{repository}:pull");
-        if seen.fields.get("authorization") != Some(&token) || self.0.private.lock().unwrap().contains(repository) {
+        if seen.headers.get("authorization") != Some(&token) || self.0.private.lock().unwrap().contains(repository) {
             return short(stream, seen, 401, &challenge, "{}");
         }
         if kind == "blobs" && self.0.contents.lock().unwrap().contains_key(reference) {
@@ -208,11 +208,11 @@ impl Registry {
             return self.list_tags(stream, seen, repository);
         }
         let tagged = self.0.tags.lock().unwrap().get(&format!("{repository}:{reference}")).cloned();
-        self.send(stream, seen, tagged.as_deref().unwrap_or(reference), MANIFEST, trouble)
+        self.send(stream, seen, tagged.as_deref().unwrap_or(reference), MANIFEST, failure)
     }
 
     /// Sends one page of a repository's tags, as selected by the parameters `n` and `last`.
-    fn list_tags(&self, stream: &mut impl Write, seen: &Seen, repository: &str) -> Result<usize, usize> {
+    fn list_tags(&self, stream: &mut impl Write, seen: &RecordedRequest, repository: &str) -> Result<usize, usize> {
         let parameter = |name| seen.path.split(['?', '&']).find_map(|parameter| parameter.strip_prefix(name));
         let (count, last) = (parameter("n=").map_or(usize::MAX, |n| n.parse().unwrap()), parameter("last="));
         let names: BTreeSet<_> = self.0.tags.lock().unwrap().keys().cloned().collect();
@@ -226,29 +226,30 @@ impl Registry {
         short(stream, seen, 200, &line, &serde_json::json!({"name": repository, "tags": page}).to_string())
     }
 
-    fn next_trouble(&self, seen: &Seen) -> Option<Trouble> {
-        let mut all = self.0.trouble.lock().unwrap();
-        let is_meant = |(part, _, times): &&mut (String, Trouble, usize)| *times > 0 && seen.path.contains(&**part);
-        let (_, trouble, times) = all.iter_mut().find(is_meant).filter(|_| seen.method == "GET")?;
+    fn next_misbehaviour(&self, seen: &RecordedRequest) -> Option<Misbehaviour> {
+        let mut all = self.0.misbehaviour.lock().unwrap();
+        let is_selected =
+            |(part, _, times): &&mut (String, Misbehaviour, usize)| *times > 0 && seen.path.contains(&**part);
+        let (_, failure, times) = all.iter_mut().find(is_selected).filter(|_| seen.method == "GET")?;
         *times -= 1;
-        Some(trouble.clone())
+        Some(failure.clone())
     }
 
     fn send(
         &self,
         stream: &mut impl Write,
-        seen: &Seen,
+        seen: &RecordedRequest,
         digest: &str,
         kind: &str,
-        trouble: Option<Trouble>,
+        failure: Option<Misbehaviour>,
     ) -> Result<usize, usize> {
         let Some(mut body) = self.0.contents.lock().unwrap().get(digest).cloned() else {
             return short(stream, seen, 404, "Content-Type: application/json", "{}");
         };
-        if let Some(Trouble::Instead(other)) = &trouble {
+        if let Some(Misbehaviour::Instead(other)) = &failure {
             body = Arc::new(other.clone());
         }
-        let range = seen.fields.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+        let range = seen.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
         let start = range.map_or(0, |(first, _)| first.parse().unwrap());
         let end = range.and_then(|(_, last)| last.parse().ok()).map_or(body.len(), |last: usize| last + 1);
         let status = if range.is_some() { "206 Partial Content" } else { "200 OK" };
@@ -262,8 +263,8 @@ impl Registry {
         if seen.method == "HEAD" {
             return Ok(0);
         }
-        let until = match trouble {
-            Some(Trouble::CutAt(at)) => at.clamp(start, end),
+        let until = match failure {
+            Some(Misbehaviour::CutAt(at)) => at.clamp(start, end),
             _ => end,
         };
         let written = stream.write_all(&body[start..until]).and_then(|()| stream.flush());
@@ -275,8 +276,8 @@ fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", sha256(bytes))
 }
 
-fn short(stream: &mut impl Write, seen: &Seen, status: u16, line: &str, text: &str) -> Result<usize, usize> {
-    let answer = format!("HTTP/1.1 {status} Status\r\n{line}\r\nContent-Length: {}\r\n\r\n", text.len());
+fn short(stream: &mut impl Write, seen: &RecordedRequest, status: u16, line: &str, text: &str) -> Result<usize, usize> {
+    let response = format!("HTTP/1.1 {status} Status\r\n{line}\r\nContent-Length: {}\r\n\r\n", text.len());
     let text = if seen.method == "HEAD" { "" } else { text };
-    stream.write_all((answer + text).as_bytes()).map(|()| 0).map_err(|_| 0)
+    stream.write_all((response + text).as_bytes()).map(|()| 0).map_err(|_| 0)
 }

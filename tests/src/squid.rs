@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::http::{Answer, Connection, request_over};
+use crate::http::{Connection, Response, request_over};
 use crate::node::{free_port, program};
 
 /// Debian installs Squid here, which is not in every user's `PATH`.
@@ -114,7 +114,7 @@ impl Squid {
     }
 
     /// Sends a GET request for `url` through this Squid.
-    pub fn get(&self, url: &str) -> Answer {
+    pub fn get(&self, url: &str) -> Response {
         let host = url.split('/').nth(2).unwrap();
         request_over(self.connect(), "GET", url, host, &[])
     }
@@ -150,8 +150,8 @@ impl Squid {
     pub fn cpu_seconds(&self) -> f64 {
         let pid = self.process.as_ref().unwrap().id();
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-        let fields: Vec<&str> = stat.rsplit(") ").next().unwrap().split(' ').collect();
-        let ticks: f64 = fields[11..13].iter().map(|ticks| ticks.parse::<f64>().unwrap()).sum();
+        let headers: Vec<&str> = stat.rsplit(") ").next().unwrap().split(' ').collect();
+        let ticks: f64 = headers[11..13].iter().map(|ticks| ticks.parse::<f64>().unwrap()).sum();
         ticks / rustix::param::clock_ticks_per_second() as f64
     }
 

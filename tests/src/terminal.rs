@@ -19,10 +19,10 @@ pub struct Terminal {
     theirs: File,
     modes_before: Modes,
     program: Child,
-    shown: Arc<Mutex<Shown>>,
+    shown: Arc<Mutex<ScreenState>>,
 }
 
-struct Shown {
+struct ScreenState {
     parser: vt100::Parser,
     /// All output received so far.
     bytes: Vec<u8>,
@@ -62,7 +62,7 @@ impl Terminal {
         }
         let program = session.stdin(end()).stdout(end()).stderr(end()).spawn().unwrap();
         let parser = vt100::Parser::new(lines(rows), lines(columns), 0);
-        let shown = Arc::new(Mutex::new(Shown { parser, bytes: Vec::new() }));
+        let shown = Arc::new(Mutex::new(ScreenState { parser, bytes: Vec::new() }));
         let (mut reader, seen) = (ours.try_clone().unwrap(), shown.clone());
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
@@ -121,7 +121,7 @@ impl Terminal {
     }
 
     /// Waits for the program to exit, asserts that it restored the terminal, and returns its exit code.
-    pub fn ended(&mut self) -> Option<i32> {
+    pub fn wait_for_exit(&mut self) -> Option<i32> {
         let deadline = Instant::now() + Duration::from_secs(30);
         let status = loop {
             match self.program.try_wait().unwrap() {

@@ -10,15 +10,15 @@ use imirror::content::Url;
 use imirror::family::classify;
 use imirror::os::clock::Clock;
 use imirror::os::tasks;
-use imirror::store::{Head, Options, Plan, Store};
+use imirror::store::{Head, ObjectPlan, Options, Store};
 
 use super::url;
 
 const WORKERS: u64 = 32;
 
-pub(super) fn fill(folder: &Path, objects: u64) {
-    std::fs::create_dir_all(folder).unwrap();
-    let store = open(folder, 1 << 40);
+pub(super) fn fill(dir: &Path, objects: u64) {
+    std::fs::create_dir_all(dir).unwrap();
+    let store = open(dir, 1 << 40);
     store.reconcile();
     let there = store.usage().objects;
     println!("filling: {there} of {objects} objects are there");
@@ -53,10 +53,10 @@ pub(super) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap()
 }
 
-pub(super) fn open(folder: &Path, limit: u64) -> Store {
+pub(super) fn open(dir: &Path, limit: u64) -> Store {
     let size = CacheSize::Bytes(limit);
     let clock = Clock::system();
-    Store::open(Options { dir: folder.to_owned(), size, memory_size: 64 << 20, open_files: 1000, clock }).unwrap()
+    Store::open(Options { dir: dir.to_owned(), size, memory_size: 64 << 20, open_files: 1000, clock }).unwrap()
 }
 
 async fn put(store: &Store, number: u64) {
@@ -72,20 +72,20 @@ async fn put(store: &Store, number: u64) {
 }
 
 /// Returns the plan for a package, with headers like those of a real mirror.
-pub(super) fn plan(number: u64) -> Plan {
+pub(super) fn plan(number: u64) -> ObjectPlan {
     let url = Url::parse(&url(number)).unwrap();
-    let mut fields = HeaderMap::new();
+    let mut headers = HeaderMap::new();
     for (name, value) in [
         ("content-type", "application/vnd.debian.binary-package".to_owned()),
         ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT".to_owned()),
         ("etag", format!("\"{number:x}-5f1418ec91b80\"")),
     ] {
-        fields.insert(name, HeaderValue::try_from(value).unwrap());
+        headers.insert(name, HeaderValue::try_from(value).unwrap());
     }
     let classified = classify(&url);
     let total = Some(content(number).len() as u64);
-    let head = Head { status: StatusCode::OK, fields };
-    Plan {
+    let head = Head { status: StatusCode::OK, headers };
+    ObjectPlan {
         key: url.key_hash(),
         url,
         class: classified.class,

@@ -9,9 +9,9 @@ use super::{percentile, shuffled};
 /// The number of lookups to measure.
 const LOOKUPS: usize = 20_000;
 
-pub(super) fn measure(folder: &Path, objects: u64) {
+pub(super) fn measure(dir: &Path, objects: u64) {
     let begun = Instant::now();
-    let store = open(folder, 1 << 40);
+    let store = open(dir, 1 << 40);
     println!("store opened: {:?}", begun.elapsed());
     let runtime = runtime();
     let begun = Instant::now();
@@ -33,7 +33,7 @@ pub(super) fn measure(folder: &Path, objects: u64) {
     drop(store);
 
     // Open the store with no spare capacity, so that every new object causes eviction.
-    let store = open(folder, bytes);
+    let store = open(dir, bytes);
     for (what, incoming) in [("one object of 2000 bytes", 2000), ("1 MiB", 1 << 20), ("10 MiB", 10 << 20)] {
         let mut plan = plan(objects);
         plan.total = Some(incoming);

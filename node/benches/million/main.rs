@@ -18,15 +18,15 @@ const MILLION: u64 = 1_000_000;
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    let Some(folder) = arguments.first().map(PathBuf::from) else {
+    let Some(dir) = arguments.first().map(PathBuf::from) else {
         println!("usage: cargo bench -p imirror --bench million -- FOLDER [OBJECTS]");
         return;
     };
     let objects = arguments.get(1).map_or(MILLION, |count| count.parse().expect("a number of objects"));
-    fill::fill(&folder.join("cache"), objects);
-    program::measure(&folder, objects);
-    inside::measure(&folder.join("cache"), objects);
-    program::measure_lost_index(&folder, objects);
+    fill::fill(&dir.join("cache"), objects);
+    program::measure(&dir, objects);
+    inside::measure(&dir.join("cache"), objects);
+    program::measure_lost_index(&dir, objects);
 }
 
 /// Returns the URL of the object with this number.

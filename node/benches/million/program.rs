@@ -13,9 +13,9 @@ use super::{fill, percentile, shuffled, url};
 /// The number of requests for randomly chosen objects.
 const HITS: usize = 5000;
 
-pub(super) fn measure(folder: &Path, objects: u64) {
+pub(super) fn measure(dir: &Path, objects: u64) {
     println!("-- an empty node");
-    let empty = folder.join("empty");
+    let empty = dir.join("empty");
     let mut node = Node::start(&empty, "cache");
     node.wait_for("200 OK", "/-/health");
     node.tell_memory("idle");
@@ -23,7 +23,7 @@ pub(super) fn measure(folder: &Path, objects: u64) {
     std::fs::remove_dir_all(empty).unwrap();
 
     println!("-- {objects} objects, stopped cleanly before");
-    let mut node = Node::start(folder, "cache");
+    let mut node = Node::start(dir, "cache");
     node.first_hit();
     node.tell_memory("idle");
     node.measure_status();
@@ -34,10 +34,10 @@ pub(super) fn measure(folder: &Path, objects: u64) {
     node.stop();
 
     println!("-- {objects} objects, killed before");
-    let mut node = Node::start(folder, "cache");
+    let mut node = Node::start(dir, "cache");
     node.first_hit();
     node.kill();
-    let mut node = Node::start(folder, "cache");
+    let mut node = Node::start(dir, "cache");
     node.first_hit();
     node.measure_hits("objects at random during the scan", objects);
     node.wait_for_scan();
@@ -45,10 +45,10 @@ pub(super) fn measure(folder: &Path, objects: u64) {
     node.stop();
 }
 
-pub(super) fn measure_lost_index(folder: &Path, objects: u64) {
+pub(super) fn measure_lost_index(dir: &Path, objects: u64) {
     println!("-- {objects} objects, the index is lost");
-    std::fs::remove_file(folder.join("cache/index.redb")).unwrap();
-    let mut node = Node::start(folder, "cache");
+    std::fs::remove_file(dir.join("cache/index.redb")).unwrap();
+    let mut node = Node::start(dir, "cache");
     node.wait_for("200 OK", "/-/health");
     node.measure_status();
     node.wait_for_scan();
@@ -73,11 +73,11 @@ struct Node {
 }
 
 impl Node {
-    fn start(folder: &Path, cache: &str) -> Self {
-        std::fs::create_dir_all(folder).unwrap();
+    fn start(dir: &Path, cache: &str) -> Self {
+        std::fs::create_dir_all(dir).unwrap();
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let (config, log) = (folder.join("imirror.toml"), folder.join("node.log"));
-        let path = folder.display();
+        let (config, log) = (dir.join("imirror.toml"), dir.join("node.log"));
+        let path = dir.display();
         let text = format!(
             "name = \"lab1\"\nlisten = \"{address}\"\nstate_dir = \"{path}/state\"\ncache_dir = \"{path}/{cache}\"\n\
              cache_size = \"1TiB\"\n[site]\nmdns = false\n"
@@ -97,8 +97,8 @@ impl Node {
 
     /// Measures the time from process start to the last byte of the first cache hit.
     fn first_hit(&self) {
-        let answer = self.wait_for("200 OK", &url(1));
-        assert!(answer.ends_with(&fill::content(1)), "the object that was stored");
+        let response = self.wait_for("200 OK", &url(1));
+        assert!(response.ends_with(&fill::content(1)), "the object that was stored");
         println!("start to first hit: {:?}", self.begun.elapsed());
     }
 
@@ -112,7 +112,7 @@ impl Node {
         let mut took: Vec<_> = (0..20)
             .map(|_| {
                 let begun = Instant::now();
-                assert!(self.get("/-/api/status").is_some_and(|answer| answer.starts_with(b"HTTP/1.1 200")));
+                assert!(self.get("/-/api/status").is_some_and(|response| response.starts_with(b"HTTP/1.1 200")));
                 begun.elapsed()
             })
             .collect();
@@ -126,8 +126,8 @@ impl Node {
         let mut took: Vec<_> = (shuffled(objects).take(HITS))
             .map(|number| {
                 let begun = Instant::now();
-                let answer = self.get(&url(number)).unwrap();
-                assert!(answer.ends_with(&fill::content(number)), "object {number}");
+                let response = self.get(&url(number)).unwrap();
+                assert!(response.ends_with(&fill::content(number)), "object {number}");
                 begun.elapsed()
             })
             .collect();
@@ -163,10 +163,10 @@ impl Node {
     /// Repeats a request until the node responds with `status`.
     fn wait_for(&self, status: &str, target: &str) -> Vec<u8> {
         loop {
-            if let Some(answer) = self.get(target).filter(|answer| answer.starts_with(b"HTTP/1.1")) {
-                let head = String::from_utf8_lossy(&answer[..answer.len().min(300)]).into_owned();
+            if let Some(response) = self.get(target).filter(|response| response.starts_with(b"HTTP/1.1")) {
+                let head = String::from_utf8_lossy(&response[..response.len().min(300)]).into_owned();
                 assert!(head.contains(status), "{head}");
-                return answer;
+                return response;
             }
             assert!(self.begun.elapsed() < Duration::from_secs(60), "the node does not start");
             std::thread::sleep(Duration::from_millis(1));
@@ -181,9 +181,9 @@ impl Node {
             .filter(|_| target.starts_with("http"))
             .map_or_else(|| self.address.to_string(), str::to_owned);
         write!(stream, "GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").ok()?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).ok()?;
-        Some(answer)
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).ok()?;
+        Some(response)
     }
 
     fn stop(&mut self) {

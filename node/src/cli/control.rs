@@ -11,11 +11,11 @@ use serde_json::Value;
 use super::install;
 
 /// The control socket of the system service.
-pub(super) const OF_THE_SERVICE: &str = "/run/imirror/control.sock";
+pub(super) const SERVICE_SOCKET: &str = "/run/imirror/control.sock";
 
 /// The error when no node is listening on the control socket, or this user is not allowed to connect to it.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", self.text(Path::new(OF_THE_SERVICE).exists(), Path::new(install::UNIT).exists(), user_of_node()))]
+#[error("{}", self.text(Path::new(SERVICE_SOCKET).exists(), Path::new(install::UNIT).exists(), node_owner()))]
 pub(super) struct NotRunning {
     socket: String,
     error: io::Error,
@@ -35,7 +35,7 @@ impl NotRunning {
         if let Some(user) = user {
             return format!("the node is running as user {user}. Run this command as {user}, without sudo.");
         }
-        if service_runs && socket != OF_THE_SERVICE {
+        if service_runs && socket != SERVICE_SOCKET {
             return format!(
                 "imirror is installed as a system service. Run this command with sudo. No node is running under \
                  your own account ({socket}: {error})."
@@ -55,27 +55,32 @@ impl NotRunning {
 }
 
 /// If the caller is root, returns the name of the unprivileged user whose node is running on this machine.
-pub(super) fn user_of_node() -> Option<String> {
-    rustix::process::geteuid().is_root().then(install::trial::user_of_running_node).flatten()
+pub(super) fn node_owner() -> Option<String> {
+    rustix::process::geteuid().is_root().then(install::takeover::user_of_running_node).flatten()
 }
 
 /// Sends a request without a body and returns the JSON response. There is no timeout.
-pub(super) fn ask(socket: &Path, method: &str, path: &str) -> anyhow::Result<Value> {
-    ask_within(socket, method, path, None)
+pub(super) fn request(socket: &Path, method: &str, path: &str) -> anyhow::Result<Value> {
+    request_with_timeout(socket, method, path, None)
 }
 
 /// Sends a request without a body and returns the JSON response. Fails if a read or a write exceeds the timeout.
-pub(super) fn ask_within(socket: &Path, method: &str, path: &str, patience: Option<Duration>) -> anyhow::Result<Value> {
+pub(super) fn request_with_timeout(
+    socket: &Path,
+    method: &str,
+    path: &str,
+    timeout: Option<Duration>,
+) -> anyhow::Result<Value> {
     let not_running = |error| NotRunning { socket: socket.display().to_string(), error };
     let mut stream = UnixStream::connect(socket).map_err(not_running)?;
-    stream.set_read_timeout(patience).context("cannot set a timeout on the control socket")?;
-    stream.set_write_timeout(patience).context("cannot set a timeout on the control socket")?;
+    stream.set_read_timeout(timeout).context("cannot set a timeout on the control socket")?;
+    stream.set_write_timeout(timeout).context("cannot set a timeout on the control socket")?;
     let request = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).map_err(no_answer)?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).map_err(no_answer)?;
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").context("the node sent an invalid response")?;
+    stream.write_all(request.as_bytes()).map_err(no_response_error)?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).map_err(no_response_error)?;
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").context("the node sent an invalid response")?;
     let status = head.split(' ').nth(1).unwrap_or_default();
     if status != "200" {
         bail!("the node reported an error: {}", body.trim());
@@ -83,7 +88,7 @@ pub(super) fn ask_within(socket: &Path, method: &str, path: &str, patience: Opti
     serde_json::from_str(body).context("the node sent an invalid response")
 }
 
-fn no_answer(error: io::Error) -> anyhow::Error {
+fn no_response_error(error: io::Error) -> anyhow::Error {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => anyhow!("the node is running but does not respond"),
         _ => anyhow!("the node closed the connection: {error}"),
@@ -99,11 +104,11 @@ mod tests {
         let text = |socket: &str, kind: ErrorKind, service_runs, has_service| {
             NotRunning { socket: socket.into(), error: kind.into() }.text(service_runs, has_service, None)
         };
-        let denied = text(OF_THE_SERVICE, ErrorKind::PermissionDenied, true, true);
+        let denied = text(SERVICE_SOCKET, ErrorKind::PermissionDenied, true, true);
         assert!(denied.contains("as root") && !denied.contains("no node is running"), "{denied}");
         let another = text("/tmp/control.sock", ErrorKind::NotFound, true, true);
         assert!(another.contains("with sudo") && !another.contains("imirror run`"), "{another}");
-        let stopped = text(OF_THE_SERVICE, ErrorKind::NotFound, false, true);
+        let stopped = text(SERVICE_SOCKET, ErrorKind::NotFound, false, true);
         assert!(stopped.contains("systemctl start") && !stopped.contains("imirror run"), "{stopped}");
         let none = text("/tmp/control.sock", ErrorKind::NotFound, false, false);
         assert!(none.contains("imirror run") && !none.contains("systemctl"), "{none}");

@@ -8,11 +8,11 @@ use std::time::Duration;
 use crate::cluster::discovery;
 
 /// The timeout for each step of a health check. It is short, because apt does nothing until detection has finished.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to wait for an mDNS response. A record is multicast at most once per second (RFC 6762 section 6), and apt
 /// runs the detection for each of its hosts, so the first query can go unanswered. This wait covers a second query.
-const LOOKED_FOR: Duration = Duration::from_millis(1500);
+const MDNS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns the line that apt reads: the URL of the first node that responds, or `DIRECT`.
 ///
@@ -23,10 +23,10 @@ pub(super) fn proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) ->
         ip if ip.is_unspecified() => SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port())).to_string(),
         _ => listen.to_string(),
     });
-    let known = nodes.iter().chain(&local).find(|node| answers(node)).cloned();
+    let known = nodes.iter().chain(&local).find(|node| is_serving(node)).cloned();
     let heard_of = || {
-        let serves = |address: SocketAddr| answers(&address.to_string());
-        if mdns && nodes.is_empty() { discovery::proxy(LOOKED_FOR, serves) } else { None }
+        let serves = |address: SocketAddr| is_serving(&address.to_string());
+        if mdns && nodes.is_empty() { discovery::proxy(MDNS_TIMEOUT, serves) } else { None }
     };
     match known.or_else(|| Some(heard_of()?.to_string())) {
         Some(node) => format!("http://{node}/\n"),
@@ -35,23 +35,23 @@ pub(super) fn proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) ->
 }
 
 /// Returns whether a node is serving at this address. A degraded node counts as serving.
-pub(super) fn answers(node: &str) -> bool {
+pub(super) fn is_serving(node: &str) -> bool {
     let Ok(mut addresses) = node.to_socket_addrs() else { return false };
-    addresses.any(|address| health(address, node).is_ok_and(|answer| is_health(&answer)))
+    addresses.any(|address| health(address, node).is_ok_and(|response| is_health_response(&response)))
 }
 
 fn health(address: SocketAddr, node: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     stream.write_all(format!("GET /-/health HTTP/1.1\r\nHost: {node}\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    stream.take(4096).read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.take(4096).read_to_string(&mut response)?;
+    Ok(response)
 }
 
-fn is_health(answer: &str) -> bool {
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+fn is_health_response(response: &str) -> bool {
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
     let status = head.split(' ').nth(1);
     matches!((status, body.lines().next()), (Some("200"), Some("ok")) | (Some("503"), Some("degraded")))
 }
@@ -61,15 +61,15 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    /// Starts a loopback server that sends `answer` to the first connection.
-    fn server(answer: &'static str) -> SocketAddr {
+    /// Starts a loopback server that sends `response` to the first connection.
+    fn server(response: &'static str) -> SocketAddr {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let mut request = [0; 1024];
             let _ = stream.read(&mut request);
-            stream.write_all(answer.as_bytes()).unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
         });
         address
     }
@@ -87,8 +87,8 @@ mod tests {
 
     #[test]
     fn a_degraded_node_still_serves() {
-        assert!(is_health("HTTP/1.1 503 Service Unavailable\r\n\r\ndegraded\nread-only\n"));
-        assert!(!is_health("HTTP/1.1 503 Service Unavailable\r\n\r\nbusy\n"));
-        assert!(!is_health("220 mail.example.org ESMTP\r\n"));
+        assert!(is_health_response("HTTP/1.1 503 Service Unavailable\r\n\r\ndegraded\nread-only\n"));
+        assert!(!is_health_response("HTTP/1.1 503 Service Unavailable\r\n\r\nbusy\n"));
+        assert!(!is_health_response("220 mail.example.org ESMTP\r\n"));
     }
 }

@@ -16,7 +16,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
 
 /// Returns the clap template for the top-level help.
 pub(super) fn template() -> StyledStr {
-    let all = super::Verb::augment_subcommands(Command::new("imirror"));
+    let all = super::Command::augment_subcommands(Command::new("imirror"));
     let (header, literal) = (all.get_styles().get_header(), all.get_styles().get_literal());
     let width = all.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");

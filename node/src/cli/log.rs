@@ -16,8 +16,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use super::WrongUsage;
-use crate::telemetry::{private, reasons};
+use super::UsageError;
+use crate::telemetry::{reasons, redaction};
 
 /// Initialises logging for this process. `filter` uses the syntax of [`Targets`], and defaults to `RUST_LOG` or else to
 /// `info`.
@@ -28,18 +28,19 @@ pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
         None => ("RUST_LOG=", variable.as_deref().unwrap_or_default()),
     };
     let filter = parse(filter).ok_or_else(|| {
-        WrongUsage(format!(
+        UsageError(format!(
             "{source}{filter}: expected error, warn, info, debug, trace or off, or a filter such as `imirror::download=debug`"
         ))
     })?;
     // Omit timestamps: a person at a terminal sees lines as they arrive, and log collectors add their own.
     let lines = tracing_subscriber::fmt::layer().with_target(false).without_time();
-    let lines = lines.with_writer(|| WithoutSecrets(io::stderr()));
+    let lines = lines.with_writer(|| RedactingWriter(io::stderr()));
     let log = tracing_subscriber::registry().with(reasons::layer());
     match io::stderr().is_terminal() {
         true => log.with(lines.with_filter(filter)).init(),
         false => {
-            let lines = lines.with_ansi(false).map_event_format(|format| Lines { format, to_journal: is_journal() });
+            let lines =
+                lines.with_ansi(false).map_event_format(|format| LineFormatter { format, to_journal: is_journal() });
             log.with(lines.with_filter(filter)).init();
         }
     }
@@ -49,10 +50,10 @@ pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
 /// Parses a log filter. `Targets` treats an unknown word as a module name and then logs only that module, so a
 /// misspelled level would silence the node. Modules outside imirror therefore need an explicit level.
 fn parse(filter: &str) -> Option<Targets> {
-    let filter = with_present_names(&without_spans(if filter.trim().is_empty() { "info" } else { filter }));
-    let is_meant =
+    let filter = with_current_module_names(&without_spans(if filter.trim().is_empty() { "info" } else { filter }));
+    let is_selected =
         |word: &str| word.contains('=') || word.starts_with("imirror") || word.parse::<LevelFilter>().is_ok();
-    filter.split(',').all(is_meant).then(|| filter.parse().ok())?
+    filter.split(',').all(is_selected).then(|| filter.parse().ok())?
 }
 
 /// Removes the bracketed span and field selectors that older versions accepted. Such a filter now matches the whole
@@ -65,7 +66,7 @@ fn without_spans(filter: &str) -> String {
 }
 
 /// Former module names that are still accepted in log filters, each with the modules that replaced it.
-const EARLIER_NAMES: [(&str, &[&str]); 9] = [
+const FORMER_MODULE_NAMES: [(&str, &[&str]); 9] = [
     ("classify", &["family"]),
     ("door", &["server"]),
     ("download", &["fetch"]),
@@ -77,14 +78,14 @@ const EARLIER_NAMES: [(&str, &[&str]); 9] = [
     ("repos", &["repository"]),
 ];
 
-fn with_present_names(filter: &str) -> String {
+fn with_current_module_names(filter: &str) -> String {
     let directives = filter.split(',').map(str::trim).filter(|directive| !directive.is_empty());
     let directives = directives.flat_map(|directive| {
         let (module, rest) = match directive.strip_prefix("imirror::") {
             Some(path) => path.split_at(path.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(path.len())),
             None => ("", ""),
         };
-        match EARLIER_NAMES.iter().find(|(earlier, _)| *earlier == module) {
+        match FORMER_MODULE_NAMES.iter().find(|(earlier, _)| *earlier == module) {
             Some((_, present)) => present.iter().map(|name| format!("imirror::{name}{rest}")).collect(),
             None => vec![directive.to_owned()],
         }
@@ -101,11 +102,11 @@ fn is_journal() -> bool {
 
 /// A writer that redacts secrets in URLs. Each write must be a complete line, because a secret that is split across two
 /// writes would not be detected.
-struct WithoutSecrets<W>(W);
+struct RedactingWriter<W>(W);
 
-impl<W: io::Write> io::Write for WithoutSecrets<W> {
+impl<W: io::Write> io::Write for RedactingWriter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.write_all(private::shown(&String::from_utf8_lossy(line)).as_bytes())?;
+        self.0.write_all(redaction::redact(&String::from_utf8_lossy(line)).as_bytes())?;
         Ok(line.len())
     }
 
@@ -114,12 +115,12 @@ impl<W: io::Write> io::Write for WithoutSecrets<W> {
     }
 }
 
-struct Lines {
+struct LineFormatter {
     format: Format<Full, ()>,
     to_journal: bool,
 }
 
-impl<S, N> FormatEvent<S, N> for Lines
+impl<S, N> FormatEvent<S, N> for LineFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -130,7 +131,7 @@ where
         if self.to_journal {
             write!(to, "<{}>", priority(*event.metadata().level()))?;
         }
-        to.write_str(&one_line(&text))
+        to.write_str(&escape_control_characters(&text))
     }
 }
 
@@ -145,7 +146,7 @@ fn priority(level: Level) -> u8 {
 }
 
 /// Escapes control characters, so that untrusted text cannot forge a log line or send commands to a terminal.
-fn one_line(text: &str) -> String {
+fn escape_control_characters(text: &str) -> String {
     let mut line = String::with_capacity(text.len() + 1);
     let text = text.strip_suffix('\n').unwrap_or(text);
     for c in text.trim_start_matches(' ').chars() {
@@ -185,8 +186,8 @@ mod tests {
         let log =
             tracing_subscriber::fmt().with_max_level(Level::TRACE).with_target(false).without_time().with_ansi(false);
         let log = log
-            .map_event_format(|format| Lines { format, to_journal })
-            .with_writer(move || WithoutSecrets(to.clone()))
+            .map_event_format(|format| LineFormatter { format, to_journal })
+            .with_writer(move || RedactingWriter(to.clone()))
             .finish();
         tracing::subscriber::with_default(log, events);
         let bytes = written.0.lock().clone();
@@ -201,8 +202,8 @@ mod tests {
         for filter in ["waring", "info,debgu", "imirror=waring", "flight"] {
             assert!(parse(filter).is_none(), "{filter:?}");
         }
-        let said = start(Some("waring")).unwrap_err().to_string();
-        assert!(said.starts_with("--log waring: expected error, warn, info, debug, trace or off"), "{said}");
+        let output = start(Some("waring")).unwrap_err().to_string();
+        assert!(output.starts_with("--log waring: expected error, warn, info, debug, trace or off"), "{output}");
     }
 
     #[test]
@@ -212,7 +213,7 @@ mod tests {
             ("imirror::journey=trace", "imirror::proxy=trace,imirror::fetch=trace,imirror::snapshots=trace"),
             ("warn,imirror::flights=info,quinn::door=info", "warn,imirror::flights=info,quinn::door=info"),
         ] {
-            assert_eq!(with_present_names(filter), expected);
+            assert_eq!(with_current_module_names(filter), expected);
         }
         for (filter, expected) in [
             ("info, imirror::flight=debug,", "info,imirror::fetch=debug"),
@@ -224,7 +225,7 @@ mod tests {
 
     #[test]
     fn former_module_names_map_to_existing_modules() {
-        for name in EARLIER_NAMES.iter().flat_map(|(_, present)| *present) {
+        for name in FORMER_MODULE_NAMES.iter().flat_map(|(_, present)| *present) {
             assert!(include_str!("../lib.rs").contains(&format!("\npub mod {name};\n")), "{name}");
         }
     }
@@ -253,7 +254,7 @@ mod tests {
     fn control_characters_cannot_forge_a_log_line() {
         let theirs = "a\n<3>ERROR all is lost\r\u{1b}[2Jb\u{85}";
         let line = written(true, || tracing::info!(said = %theirs, "{theirs}"));
-        // `tracing_subscriber` escapes ESC in the message itself, but leaves the fields to `one_line`.
+        // `tracing_subscriber` escapes ESC in the message itself, but leaves the fields to `escape_control_characters`.
         let (said, field) = ("\\x1b", "\\u{1b}");
         let escaped = |escape: &str| format!("a\\n<3>ERROR all is lost\\r{escape}[2Jb\\u{{85}}");
         assert_eq!(line, format!("<6>INFO {} said={}\n", escaped(said), escaped(field)));

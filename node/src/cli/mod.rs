@@ -7,9 +7,9 @@ mod control;
 mod detect;
 mod doctor;
 mod help;
+mod hints;
 mod install;
 mod log;
-mod meant;
 mod prefetch;
 mod progress;
 mod screen;
@@ -30,12 +30,14 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand}
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::config::{self, ConfigError, Loaded, Overrides, Surroundings};
+use crate::config::{self, ConfigError, LoadedConfig, Overrides, ProcessEnvironment};
 use crate::daemon;
 use crate::family::Client;
 use crate::os::clock::Clock;
 use crate::server::pages::encoded;
-use crate::telemetry::status::{Clients, Drain, Health, Lookup, Purged, Status, Verify, Why};
+use crate::telemetry::status::{
+    Clients, DrainProgress, Explanation, Health, Lookup, PurgeSummary, Status, VerifyProgress,
+};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -62,7 +64,7 @@ struct Arguments {
     #[command(flatten)]
     settings: Settings,
     #[command(subcommand)]
-    verb: Verb,
+    verb: Command,
 }
 
 /// Flags that override the files and the environment.
@@ -96,7 +98,7 @@ struct Settings {
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Run a node in the foreground.
     ///
     /// The node needs no configuration. It prints its address, the client setup command and the URL of its web UI, and
@@ -145,7 +147,7 @@ enum Verb {
     #[command(after_help = "Example:\n  imirror site show")]
     Site {
         #[command(subcommand)]
-        verb: SiteVerb,
+        verb: SiteCommand,
     },
     /// Add this machine to an existing site.
     ///
@@ -165,7 +167,7 @@ enum Verb {
     /// Installs this binary with the same files as the deb and RPM packages, and starts the service. An upgrade keeps
     /// the configuration, identity and cache. If the installation fails, its changes are reverted. Requires root.
     #[command(after_help = "Examples:\n  sudo imirror install\n  sudo imirror install --join -")]
-    Install(install::Options),
+    Install(install::InstallArgs),
     /// Remove the service and its data.
     ///
     /// Reverts `imirror install`, and deletes the node's configuration, identity and cache unless you add --keep. If
@@ -226,7 +228,7 @@ enum Verb {
     #[command(after_help = "Example:\n  imirror prefetch run")]
     Prefetch {
         #[command(subcommand)]
-        verb: prefetch::PrefetchVerb,
+        verb: prefetch::PrefetchCommand,
     },
     /// Show or check the configuration.
     ///
@@ -235,7 +237,7 @@ enum Verb {
     #[command(after_help = "Examples:\n  imirror config\n  imirror config check")]
     Config {
         #[command(subcommand)]
-        verb: Option<ConfigVerb>,
+        verb: Option<ConfigCommand>,
         #[command(flatten)]
         output: Output,
     },
@@ -251,7 +253,7 @@ enum Verb {
         #[arg(value_parser = client_config::package_manager())]
         family: &'static Client,
         #[command(flatten)]
-        options: client_config::Options,
+        options: client_config::ClientConfigArgs,
     },
     /// Find a node for apt's proxy auto-detection.
     ///
@@ -272,19 +274,19 @@ enum Verb {
     #[command(
         after_help = "Examples:\n  imirror squid-config --kind sibling\n  imirror squid-config --watch /etc/squid/imirror.conf"
     )]
-    SquidConfig(squid::Configuring),
+    SquidConfig(squid::SquidConfigArgs),
     /// Run as Squid's URL rewrite helper.
     ///
     /// Rewrites package and metadata URLs so that they are fetched from a node. URLs are left unchanged while no node
     /// is up. Set this command as url_rewrite_program in squid.conf.
     #[command(after_help = "Example:\n  imirror squid-rewrite --node lab1.example.org:3142")]
-    SquidRewrite(squid::Rewriting),
+    SquidRewrite(squid::SquidRewriteArgs),
     /// Run as Squid's store ID helper.
     ///
     /// Gives a package the same store ID on every mirror, so that Squid caches it only once. Set this command as
     /// store_id_program in squid.conf.
     #[command(after_help = "Example:\n  imirror squid-store-id --node lab1.example.org:3142")]
-    SquidStoreId(squid::Naming),
+    SquidStoreId(squid::SquidStoreIdArgs),
     /// Diagnose problems and suggest fixes.
     ///
     /// Checks directories, disk space, ports, the firewall, DNS, proxies and the connections to other nodes. It also
@@ -311,7 +313,7 @@ enum Verb {
 }
 
 #[derive(Debug, Subcommand)]
-enum ConfigVerb {
+enum ConfigCommand {
     /// Check the configuration for errors.
     ///
     /// Reports each error with its file and line. Exits with 2 if the configuration is invalid.
@@ -329,7 +331,7 @@ enum ConfigVerb {
 }
 
 #[derive(Debug, Subcommand)]
-enum SiteVerb {
+enum SiteCommand {
     /// Create a site with a new token.
     ///
     /// Generates a token, saves it on this machine and prints it. A node that is already running moves to the new site
@@ -359,18 +361,18 @@ struct Output {
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
-    let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| give_up(error));
+    let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
     let is_json = wants_json(&matches);
-    match Arguments::from_arg_matches(&matches).map_or_else(|error| give_up(error), dispatch) {
+    match Arguments::from_arg_matches(&matches).map_or_else(|error| exit_with_usage(error), dispatch) {
         Ok(code) => code,
         Err(error) => {
             let code = exit_code(&error);
             if code != 0 {
                 // Ignore write errors, because there is nowhere left to report them.
                 let _ = writeln!(io::stderr(), "imirror: {error:#}");
-                tell_of_quotes();
+                print_quote_hint();
                 if is_json {
-                    let _ = writeln!(io::stdout(), "{:#}", in_json(&error));
+                    let _ = writeln!(io::stdout(), "{:#}", error_json(&error));
                 }
             }
             ExitCode::from(code)
@@ -379,19 +381,19 @@ pub fn main() -> ExitCode {
 }
 
 /// Prints a usage error, or the requested help or version, and exits.
-fn give_up(error: clap::Error) -> ! {
-    let error = meant::explained(error);
+fn exit_with_usage(error: clap::Error) -> ! {
+    let error = hints::with_hint(error);
     if error.use_stderr() {
         let _ = error.print();
-        tell_of_quotes();
+        print_quote_hint();
         std::process::exit(error.exit_code())
     }
     error.exit()
 }
 
-fn tell_of_quotes() {
+fn print_quote_hint() {
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    if let Some(hint) = meant::of_quotes(words) {
+    if let Some(hint) = hints::curly_quote_hint(words) {
         let _ = writeln!(io::stderr(), "imirror: {hint}");
     }
 }
@@ -402,7 +404,7 @@ fn wants_json(matches: &ArgMatches) -> bool {
     is_set || matches.subcommand().is_some_and(|(_, matches)| wants_json(matches))
 }
 
-fn in_json(error: &anyhow::Error) -> serde_json::Value {
+fn error_json(error: &anyhow::Error) -> serde_json::Value {
     serde_json::json!({ "error": format!("{error:#}") })
 }
 
@@ -410,7 +412,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     match error {
         // A closed pipe, as in `imirror status | head`, is not a failure.
         e if e.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe) => 0,
-        e if e.is::<ConfigError>() || e.is::<WrongUsage>() => 2,
+        e if e.is::<ConfigError>() || e.is::<UsageError>() => 2,
         e if e.is::<control::NotRunning>() => 3,
         _ => 1,
     }
@@ -418,17 +420,17 @@ fn exit_code(error: &anyhow::Error) -> u8 {
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct WrongUsage(String);
+struct UsageError(String);
 
 fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let mut settings = arguments.settings;
-    if let Verb::Config { verb: Some(ConfigVerb::Check { file: Some(file) }), .. } = &arguments.verb {
+    if let Command::Config { verb: Some(ConfigCommand::Check { file: Some(file) }), .. } = &arguments.verb {
         settings.config = Some(file.clone());
     }
-    let load = || load(&settings, &Surroundings::here());
+    let load = || load(&settings, &ProcessEnvironment::capture());
     let load_for_site = || load().and_then(|loaded| site::check_user(&loaded).map(|()| loaded));
     match arguments.verb {
-        Verb::Run => {
+        Command::Run => {
             log::start(arguments.log.as_deref())?;
             let loaded = load()?;
             loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -437,106 +439,108 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             }
             daemon::run(loaded.config)?;
         }
-        Verb::Status(output) => {
+        Command::Status(output) => {
             let node = load()?.config.socket;
             let (status, health): (Status, Health) =
-                (ask(&node, "GET", "/-/api/status")?, ask(&node, "GET", "/-/api/health")?);
+                (request(&node, "GET", "/-/api/status")?, request(&node, "GET", "/-/api/health")?);
             print(&status, output, |status| status::screen(status, &health, Clock::system().now(), width()))?;
         }
-        Verb::Nodes(output) => {
-            let status: Status = ask(&load()?.config.socket, "GET", "/-/api/status")?;
+        Command::Nodes(output) => {
+            let status: Status = request(&load()?.config.socket, "GET", "/-/api/status")?;
             print(&status.site, output, screen::nodes)?;
         }
-        Verb::Clients(output) => {
-            let status: Status = ask(&load()?.config.socket, "GET", "/-/api/status")?;
+        Command::Clients(output) => {
+            let status: Status = request(&load()?.config.socket, "GET", "/-/api/status")?;
             print(&Clients::from(status), output, |clients| screen::clients(clients, Clock::system().now()))?;
         }
-        Verb::Why { name, output } => {
-            let why: Why = ask(&load()?.config.socket, "GET", &format!("/-/api/why?{}", encoded(&name)))?;
+        Command::Why { name, output } => {
+            let why: Explanation = request(&load()?.config.socket, "GET", &format!("/-/api/why?{}", encoded(&name)))?;
             print(&why, output, |why| screen::why(why, Clock::system().now()))?;
             if why.found.is_empty() {
-                tell_of_quotes();
+                print_quote_hint();
                 return Ok(ExitCode::FAILURE);
             }
         }
-        Verb::Top => return top::run(&load()?.config.socket),
-        Verb::Site { verb: SiteVerb::New { force, output } } => {
-            print(&site::found(&load_for_site()?, force)?, output, site::screen)?;
+        Command::Top => return top::run(&load()?.config.socket),
+        Command::Site { verb: SiteCommand::New { force, output } } => {
+            print(&site::create(&load_for_site()?, force)?, output, site::screen)?;
         }
-        Verb::Site { verb: SiteVerb::Show(output) } => print(&site::show(load_for_site()?)?, output, site::screen)?,
-        Verb::Join { token, node } => write(&site::join(&load_for_site()?, &token, node)?)?,
-        Verb::Install(options) => write(&install::install(&Arguments::command(), &options, load)?)?,
-        Verb::Uninstall { keep } => write(&install::uninstall(&Arguments::command(), keep)?)?,
-        Verb::Lookup { url, output } => {
+        Command::Site { verb: SiteCommand::Show(output) } => {
+            print(&site::show(load_for_site()?)?, output, site::screen)?
+        }
+        Command::Join { token, node } => write(&site::join(&load_for_site()?, &token, node)?)?,
+        Command::Install(options) => write(&install::install(&Arguments::command(), &options, load)?)?,
+        Command::Uninstall { keep } => write(&install::uninstall(&Arguments::command(), keep)?)?,
+        Command::Lookup { url, output } => {
             let path = format!("/-/api/lookup?{}", encoded(&url));
-            let found: Lookup = ask(&load()?.config.socket, "GET", &path)?;
+            let found: Lookup = request(&load()?.config.socket, "GET", &path)?;
             print(&found, output, |found| screen::lookup(found, Clock::system().now()))?;
         }
-        Verb::Purge { url, repo, output } => {
+        Command::Purge { url, repo, output } => {
             let prefix = if repo { "prefix=" } else { "" };
             let path = format!("/-/api/purge?{prefix}{}", encoded(&url));
-            let purged: Purged = ask(&load()?.config.socket, "POST", &path)?;
-            print(&purged, output, |purged| screen::purged(purged, repo))?;
+            let purged: PurgeSummary = request(&load()?.config.socket, "POST", &path)?;
+            print(&purged, output, |purged| screen::purge_result(purged, repo))?;
         }
-        Verb::Verify(output) => {
+        Command::Verify(output) => {
             let report = verify(&load()?.config.socket, output)?;
-            print(&report, output, screen::verify)?;
+            print(&report, output, screen::verify_result)?;
             return Ok(ExitCode::from(match report {
-                Verify { failed: true, .. } => 1,
-                Verify { dropped: 0, .. } => 0,
+                VerifyProgress { failed: true, .. } => 1,
+                VerifyProgress { dropped: 0, .. } => 0,
                 _ => 4,
             }));
         }
-        Verb::Drain { cancel: true, .. } => {
-            let () = ask(&load()?.config.socket, "DELETE", "/-/api/drain")?;
+        Command::Drain { cancel: true, .. } => {
+            let () = request(&load()?.config.socket, "DELETE", "/-/api/drain")?;
             write("Drain cancelled. The node remains in service.\n")?;
         }
-        Verb::Drain { cancel: false, output } => {
+        Command::Drain { cancel: false, output } => {
             let report = drain(&load()?.config.socket, output)?;
-            print(&report, output, screen::drained)?;
+            print(&report, output, screen::drain_result)?;
             return Ok(ExitCode::from(if report.left == 0 { 0 } else { 4 }));
         }
-        Verb::Prefetch { verb } => return prefetch::dispatch(verb, &load()?.config.socket),
-        Verb::Config { verb: None, output } => {
+        Command::Prefetch { verb: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
+        Command::Config { verb: None, output } => {
             let loaded = load()?;
             warn(&loaded);
             print(&loaded.shown, output, |shown| screen::configuration(shown, &loaded))?;
         }
-        Verb::Config { verb: Some(ConfigVerb::Check { .. }), output } => check(&load()?, output)?,
-        Verb::Config { verb: Some(ConfigVerb::Example), .. } => write(&config::keys::example_file())?,
-        Verb::ClientConfig { family, options } => return client_config::dispatch(family, &options, load),
-        Verb::AptProxyDetect { uri: _, node } => {
+        Command::Config { verb: Some(ConfigCommand::Check { .. }), output } => check(&load()?, output)?,
+        Command::Config { verb: Some(ConfigCommand::Example), .. } => write(&config::keys::example_file())?,
+        Command::ClientConfig { family, options } => return client_config::dispatch(family, &options, load),
+        Command::AptProxyDetect { uri: _, node } => {
             let config = load().ok().map(|loaded| loaded.config);
             let mdns = config.as_ref().is_none_or(|config| config.site.mdns);
             write(&detect::proxy(&node, config.map(|config| config.listen), mdns))?;
         }
-        Verb::SquidConfig(wanted) => {
+        Command::SquidConfig(wanted) => {
             let config = load()?.config;
             if let Some(file) = wanted.watched() {
-                return squid::keep(file, &wanted, &config).map(|()| ExitCode::SUCCESS);
+                return squid::keep_updated(file, &wanted, &config).map(|()| ExitCode::SUCCESS);
             }
-            let status: Status = ask(&config.socket, "GET", "/-/api/status")?;
+            let status: Status = request(&config.socket, "GET", "/-/api/status")?;
             print(&wanted.snippet(&status, &config)?, wanted.output, |snippet| snippet.text.clone())?;
         }
-        Verb::SquidRewrite(wanted) => squid::rewrite(&wanted)?,
-        Verb::SquidStoreId(wanted) => squid::store_id(wanted)?,
-        Verb::Doctor(output) => {
+        Command::SquidRewrite(wanted) => squid::rewrite(&wanted)?,
+        Command::SquidStoreId(wanted) => squid::store_id(wanted)?,
+        Command::Doctor(output) => {
             let loaded = load()?;
             warn(&loaded);
             if let Err(error) = site::check_user(&loaded) {
                 let _ = writeln!(io::stderr(), "imirror: warning: {error}");
             }
-            let findings = doctor::examine(&loaded.config);
-            print(&findings, output, |findings| doctor::screen(findings))?;
-            return Ok(ExitCode::from(if doctor::is_well(&findings) { 0 } else { 4 }));
+            let findings = doctor::run_checks(&loaded.config);
+            print(&findings, output, |findings| doctor::format_findings(findings))?;
+            return Ok(ExitCode::from(if doctor::all_passed(&findings) { 0 } else { 4 }));
         }
-        Verb::Completions { shell } => {
+        Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "imirror", &mut script);
             io::stdout().write_all(&script)?;
         }
-        Verb::Man { dir: None } => clap_mangen::Man::new(Arguments::command()).render(&mut io::stdout())?,
-        Verb::Man { dir: Some(dir) } => {
+        Command::Man { dir: None } => clap_mangen::Man::new(Arguments::command()).render(&mut io::stdout())?,
+        Command::Man { dir: Some(dir) } => {
             std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
             clap_mangen::generate_to(Arguments::command(), &dir)
                 .with_context(|| format!("cannot write to {}", dir.display()))?;
@@ -545,7 +549,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn load(settings: &Settings, here: &Surroundings) -> anyhow::Result<Loaded> {
+fn load(settings: &Settings, here: &ProcessEnvironment) -> anyhow::Result<LoadedConfig> {
     let mut overrides =
         Overrides { file: settings.config.clone(), socket: settings.socket.clone(), settings: Vec::new() };
     let mut set = |flag: &str, key: &str, value: &Option<String>| {
@@ -555,7 +559,7 @@ fn load(settings: &Settings, here: &Surroundings) -> anyhow::Result<Loaded> {
     };
     for pair in &settings.set {
         let (key, value) =
-            pair.split_once('=').ok_or_else(|| WrongUsage(format!("--set {pair}: expected KEY=VALUE")))?;
+            pair.split_once('=').ok_or_else(|| UsageError(format!("--set {pair}: expected KEY=VALUE")))?;
         set("--set", key.trim(), &Some(value.to_owned()));
     }
     set("--listen", "listen", &settings.listen);
@@ -566,26 +570,26 @@ fn load(settings: &Settings, here: &Surroundings) -> anyhow::Result<Loaded> {
     Ok(config::load(&overrides, here)?)
 }
 
-fn ask<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
-    understood(control::ask(socket, method, path)?)
+fn request<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
+    parse_response(control::request(socket, method, path)?)
 }
 
-fn understood<T: DeserializeOwned>(answer: serde_json::Value) -> anyhow::Result<T> {
-    serde_json::from_value(answer)
+fn parse_response<T: DeserializeOwned>(response: serde_json::Value) -> anyhow::Result<T> {
+    serde_json::from_value(response)
         .context("cannot parse the node's response; check that the node runs the same version as this command")
 }
 
 /// Starts a verification of the cache and waits for the result. The node continues even if this process exits.
-fn verify(node: &Path, output: Output) -> anyhow::Result<Verify> {
-    let mut report: Verify = ask(node, "POST", "/-/api/verify")?;
+fn verify(node: &Path, output: Output) -> anyhow::Result<VerifyProgress> {
+    let mut report: VerifyProgress = request(node, "POST", "/-/api/verify")?;
     let mut progress = progress::Progress::new();
     let mut pause = Duration::from_millis(5);
     while !report.finished {
         std::thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(500));
-        report = ask(node, "GET", "/-/api/verify")?;
+        report = request(node, "GET", "/-/api/verify")?;
         if !output.json {
-            progress.show(report.objects, report.objects_total, &screen::verifying(&report));
+            progress.show(report.objects, report.objects_total, &screen::verify_progress(&report));
         }
     }
     progress.end();
@@ -593,21 +597,21 @@ fn verify(node: &Path, output: Output) -> anyhow::Result<Verify> {
 }
 
 /// Starts a drain and waits for it to finish. The node continues even if this process exits.
-fn drain(node: &Path, output: Output) -> anyhow::Result<Drain> {
-    let mut report: Drain = ask(node, "POST", "/-/api/drain")?;
+fn drain(node: &Path, output: Output) -> anyhow::Result<DrainProgress> {
+    let mut report: DrainProgress = request(node, "POST", "/-/api/drain")?;
     let mut progress = progress::Progress::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(100));
-        report = ask(node, "GET", "/-/api/drain")?;
+        report = request(node, "GET", "/-/api/drain")?;
         if !output.json {
-            progress.show(report.objects, report.objects_total, &screen::draining(&report));
+            progress.show(report.objects, report.objects_total, &screen::drain_progress(&report));
         }
     }
     progress.end();
     Ok(report)
 }
 
-fn warn(loaded: &Loaded) {
+fn warn(loaded: &LoadedConfig) {
     for warning in &loaded.warnings {
         let _ = writeln!(io::stderr(), "imirror: warning: {warning}");
     }
@@ -618,23 +622,23 @@ fn warn(loaded: &Loaded) {
 
 /// The output of `imirror config check` for a valid configuration.
 #[derive(Serialize)]
-struct Checked<'a> {
+struct ConfigCheck<'a> {
     files: &'a [PathBuf],
     warnings: &'a [String],
 }
 
-fn check(loaded: &Loaded, output: Output) -> anyhow::Result<()> {
+fn check(loaded: &LoadedConfig, output: Output) -> anyhow::Result<()> {
     if let Some(problem) = &loaded.token_problem {
         return Err(ConfigError(vec![problem.clone()]).into());
     }
     warn(loaded);
-    let checked = Checked { files: &loaded.files, warnings: &loaded.warnings };
-    print(&checked, output, |checked| screen::checked(checked.files))
+    let checked = ConfigCheck { files: &loaded.files, warnings: &loaded.warnings };
+    print(&checked, output, |checked| screen::config_check_result(checked.files))
 }
 
 /// Returns the address of the running node, or a guess based on the configuration if no node is running.
-fn local_address(loaded: &Loaded) -> String {
-    let running = control::ask(&loaded.config.socket, "GET", "/-/api/status").ok();
+fn local_address(loaded: &LoadedConfig) -> String {
+    let running = control::request(&loaded.config.socket, "GET", "/-/api/status").ok();
     let address = running.and_then(|status| Some(status["node"]["address"].as_str()?.to_owned()));
     address.unwrap_or_else(|| match loaded.config.listen {
         listen if listen.ip().is_unspecified() => format!("localhost:{}", listen.port()),
@@ -645,8 +649,8 @@ fn local_address(loaded: &Loaded) -> String {
 /// Returns the client addresses of the running node and of its peers that are up, limited to `NODES_MAX` in total.
 fn site_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
     const NODES_MAX: usize = 4;
-    let status: Status =
-        ask(socket, "GET", "/-/api/status").map_err(|error| error.context("specify a node with --node HOST:PORT"))?;
+    let status: Status = request(socket, "GET", "/-/api/status")
+        .map_err(|error| error.context("specify a node with --node HOST:PORT"))?;
     let alive = status.site.nodes.into_iter().filter(|node| node.state == "alive" && node.id != status.node.id);
     let others = alive.map(|node| node.address).filter(|address| !address.is_empty());
     Ok(std::iter::once(status.node.address).chain(others).take(NODES_MAX).collect())
@@ -663,12 +667,12 @@ fn width() -> usize {
 fn print<T: Serialize>(value: &T, output: Output, human: impl Fn(&T) -> String) -> anyhow::Result<()> {
     match output.json {
         true => write(&format!("{}\n", serde_json::to_string_pretty(value)?)),
-        false => write(&harmless(&human(value))),
+        false => write(&sanitise(&human(value))),
     }
 }
 
 /// Replaces control characters, so that untrusted names cannot send escape sequences to the terminal.
-fn harmless(text: &str) -> String {
+fn sanitise(text: &str) -> String {
     text.chars().map(|c| if c.is_control() && !matches!(c, '\n' | '\t') { '\u{fffd}' } else { c }).collect()
 }
 

@@ -11,12 +11,12 @@ use clap::Subcommand;
 
 use super::progress::Progress;
 use super::screen::{bytes, duration};
-use super::{Output, ask, print};
+use super::{Output, print, request};
 use crate::server::pages::encoded;
-use crate::telemetry::status::{Import, Prefetch, Prefetcher, Status};
+use crate::telemetry::status::{ImportProgress, Prefetch, Prefetcher, Status};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum PrefetchVerb {
+pub(super) enum PrefetchCommand {
     /// Check for new versions and download them now.
     ///
     /// Runs the prefetcher once and shows its progress, even if it is disabled or the time is outside `[helper]
@@ -57,30 +57,34 @@ const HOW_TO_ENABLE: &str = "The prefetcher is disabled and runs only on request
  configuration and restart the node:\n\x20 [helper]\n\x20 enabled = true\n";
 
 /// The exit code if some packages could not be downloaded or failed verification.
-const NOT_ALL: u8 = 4;
+const EXIT_INCOMPLETE: u8 = 4;
 
-pub(super) fn dispatch(verb: PrefetchVerb, node: &Path) -> anyhow::Result<ExitCode> {
-    match verb {
-        PrefetchVerb::Run(output) => {
-            let helper = run(node, output)?;
-            print(&helper, output, status)?;
-            return Ok(ExitCode::from(if helper.failed == 0 && helper.missing.is_empty() { 0 } else { NOT_ALL }));
+pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Result<ExitCode> {
+    match subcommand {
+        PrefetchCommand::Run(output) => {
+            let prefetcher = run(node, output)?;
+            print(&prefetcher, output, format_status)?;
+            return Ok(ExitCode::from(if prefetcher.failed == 0 && prefetcher.missing.is_empty() {
+                0
+            } else {
+                EXIT_INCOMPLETE
+            }));
         }
-        PrefetchVerb::List(output) => {
-            let prefetches: Vec<Prefetch> = ask(node, "GET", "/-/api/prefetch")?;
-            print(&prefetches, output, |prefetches| list(prefetches))?;
+        PrefetchCommand::List(output) => {
+            let prefetches: Vec<Prefetch> = request(node, "GET", "/-/api/prefetch")?;
+            print(&prefetches, output, |prefetches| format_list(prefetches))?;
         }
-        PrefetchVerb::Status(output) => {
-            let node: Status = ask(node, "GET", "/-/api/status")?;
-            print(&node.helper, output, status)?;
+        PrefetchCommand::Status(output) => {
+            let node: Status = request(node, "GET", "/-/api/status")?;
+            print(&node.helper, output, format_status)?;
         }
-        PrefetchVerb::Import { folder, output } => {
-            let report = import(node, &folder, output)?;
-            print(&report, output, imported)?;
+        PrefetchCommand::Import { folder: dir, output } => {
+            let report = import(node, &dir, output)?;
+            print(&report, output, format_import)?;
             return Ok(ExitCode::from(match report {
-                Import { error: Some(_), .. } => 1,
-                Import { refused_total: 0, .. } => 0,
-                _ => NOT_ALL,
+                ImportProgress { error: Some(_), .. } => 1,
+                ImportProgress { refused_total: 0, .. } => 0,
+                _ => EXIT_INCOMPLETE,
             }));
         }
     }
@@ -89,32 +93,32 @@ pub(super) fn dispatch(verb: PrefetchVerb, node: &Path) -> anyhow::Result<ExitCo
 
 /// Triggers a prefetch round and waits for it to finish. The node continues even if this process exits.
 fn run(node: &Path, output: Output) -> anyhow::Result<Prefetcher> {
-    let until: u64 = ask(node, "POST", "/-/api/prefetch")?;
+    let until: u64 = request(node, "POST", "/-/api/prefetch")?;
     let mut progress = Progress::new();
     loop {
-        let status: Status = ask(node, "GET", "/-/api/status")?;
-        let helper = status.helper;
-        if helper.rounds >= until {
+        let status: Status = request(node, "GET", "/-/api/status")?;
+        let prefetcher = status.helper;
+        if prefetcher.rounds >= until {
             progress.end();
-            return Ok(helper);
+            return Ok(prefetcher);
         }
         if !output.json {
-            let done = helper.bytes_present + helper.current.as_ref().map_or(0, |current| current.bytes);
-            progress.show(done, helper.bytes_wanted, &line(&helper));
+            let done = prefetcher.bytes_present + prefetcher.current.as_ref().map_or(0, |current| current.bytes);
+            progress.show(done, prefetcher.bytes_wanted, &progress_line(&prefetcher));
         }
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 /// Makes the node import the packages in a directory, and waits for the result.
-fn import(node: &Path, folder: &Path, output: Output) -> anyhow::Result<Import> {
-    let folder = folder.canonicalize().with_context(|| format!("cannot find {}", folder.display()))?;
-    let folder = folder.to_str().with_context(|| format!("the path {} is not valid UTF-8", folder.display()))?;
-    let mut report: Import = ask(node, "POST", &format!("/-/api/import?{}", encoded(folder)))?;
+fn import(node: &Path, dir: &Path, output: Output) -> anyhow::Result<ImportProgress> {
+    let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
+    let dir = dir.to_str().with_context(|| format!("the path {} is not valid UTF-8", dir.display()))?;
+    let mut report: ImportProgress = request(node, "POST", &format!("/-/api/import?{}", encoded(dir)))?;
     let mut progress = Progress::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(50));
-        report = ask(node, "GET", "/-/api/import")?;
+        report = request(node, "GET", "/-/api/import")?;
         if !output.json {
             let text = format!("{} of {} files, {} imported", report.files, report.files_total, report.imported);
             progress.show(report.files, report.files_total, &text);
@@ -125,20 +129,20 @@ fn import(node: &Path, folder: &Path, output: Output) -> anyhow::Result<Import> 
 }
 
 /// Formats the progress line: a bar, the amount downloaded, the rate and the remaining time.
-fn line(helper: &Prefetcher) -> String {
-    let Some(current) = &helper.current else {
-        return format!("{} ({} of {} packages cached)", helper.doing, helper.present, helper.wanted);
+fn progress_line(prefetcher: &Prefetcher) -> String {
+    let Some(current) = &prefetcher.current else {
+        return format!("{} ({} of {} packages cached)", prefetcher.doing, prefetcher.present, prefetcher.wanted);
     };
-    let done = helper.bytes_present + current.bytes;
-    let left = helper
+    let done = prefetcher.bytes_present + current.bytes;
+    let left = prefetcher
         .seconds_left
         .map_or_else(String::new, |seconds| format!(", {} left", duration(Duration::from_secs(seconds))));
     let name = current.url.rsplit('/').next().unwrap_or_default();
     format!(
         "{} {} of {}, {}/s{left}  {name}",
-        bar(done, helper.bytes_wanted),
+        bar(done, prefetcher.bytes_wanted),
         bytes(done),
-        bytes(helper.bytes_wanted),
+        bytes(prefetcher.bytes_wanted),
         bytes(current.rate)
     )
 }
@@ -150,24 +154,24 @@ fn bar(done: u64, total: u64) -> String {
     format!("[{}{}]", "#".repeat(filled), "-".repeat(WIDTH as usize - filled))
 }
 
-fn status(helper: &Prefetcher) -> String {
+fn format_status(prefetcher: &Prefetcher) -> String {
     let mut screen = format!(
         "{}: {} of {} packages cached, {} of {}",
-        helper.doing,
-        helper.present,
-        helper.wanted,
-        bytes(helper.bytes_present),
-        bytes(helper.bytes_wanted)
+        prefetcher.doing,
+        prefetcher.present,
+        prefetcher.wanted,
+        bytes(prefetcher.bytes_present),
+        bytes(prefetcher.bytes_wanted)
     );
-    if helper.failed > 0 {
+    if prefetcher.failed > 0 {
         // The results of `write!` are ignored in this function, because writing to a `String` cannot fail.
-        let _ = write!(screen, "; {} failed (see `imirror prefetch list`)", helper.failed);
+        let _ = write!(screen, "; {} failed (see `imirror prefetch list`)", prefetcher.failed);
     }
     screen.push('\n');
-    if !helper.enabled {
+    if !prefetcher.enabled {
         screen.push_str(HOW_TO_ENABLE);
     }
-    if let Some(current) = &helper.current {
+    if let Some(current) = &prefetcher.current {
         let total = current.total.map_or_else(String::new, |total| format!(" of {}", bytes(total)));
         let _ = writeln!(
             screen,
@@ -177,28 +181,29 @@ fn status(helper: &Prefetcher) -> String {
             current.url
         );
     }
-    if helper.is_cut {
+    if prefetcher.is_cut {
         screen.push_str(
             "The selected packages exceed a quarter of the cache, so those with the lowest priority are skipped.\n",
         );
     }
-    if !helper.missing.is_empty() {
+    if !prefetcher.missing.is_empty() {
         screen.push_str("Not found in any repository that clients use:\n");
     }
-    for missing in helper.missing.iter().take(LINES_MAX) {
+    for missing in prefetcher.missing.iter().take(LINES_MAX) {
         let _ = writeln!(screen, "  {missing}");
     }
-    if helper.missing.len() > LINES_MAX {
-        let _ = writeln!(screen, "  and {} more", helper.missing.len() - LINES_MAX);
+    if prefetcher.missing.len() > LINES_MAX {
+        let _ = writeln!(screen, "  and {} more", prefetcher.missing.len() - LINES_MAX);
     }
     screen
 }
 
-fn list(prefetches: &[Prefetch]) -> String {
+fn format_list(prefetches: &[Prefetch]) -> String {
     if prefetches.is_empty() {
         return "No packages are selected for prefetching.\n".into();
     }
-    let width = |field: fn(&Prefetch) -> &str| prefetches.iter().map(|it| field(it).chars().count()).max().unwrap_or(0);
+    let width =
+        |header: fn(&Prefetch) -> &str| prefetches.iter().map(|it| header(it).chars().count()).max().unwrap_or(0);
     let (name, version) = (width(|it| &it.name), width(|it| &it.version));
     let line = |it: &Prefetch| {
         let error = it.error.as_ref().map_or_else(String::new, |error| format!("  {error}"));
@@ -208,7 +213,7 @@ fn list(prefetches: &[Prefetch]) -> String {
     prefetches.iter().map(line).collect()
 }
 
-fn imported(report: &Import) -> String {
+fn format_import(report: &ImportProgress) -> String {
     if let Some(error) = &report.error {
         return format!("Nothing was imported: {error}\n");
     }
@@ -253,18 +258,18 @@ mod tests {
     #[test]
     fn progress_status_list_and_import_are_formatted() {
         assert_eq!(
-            line(&helper()),
+            progress_line(&helper()),
             "[##########----------] 50.0 MiB of 100.0 MiB, 2.0 MiB/s, 25 s left  vlc_3_amd64.deb"
         );
         let looking = Prefetcher { doing: "looking for new metadata".into(), ..Prefetcher::default() };
-        assert_eq!(line(&looking), "looking for new metadata (0 of 0 packages cached)");
+        assert_eq!(progress_line(&looking), "looking for new metadata (0 of 0 packages cached)");
         assert_eq!(
-            status(&helper()),
+            format_status(&helper()),
             "fetching: 7 of 12 packages cached, 40.0 MiB of 100.0 MiB; 1 failed (see `imirror prefetch list`)\n\
              Downloading: 10.0 MiB of 20.0 MiB, 2.0 MiB/s  http://example.org/d/pool/vlc_3_amd64.deb\n\
              Not found in any repository that clients use:\n  vcl\n  libx (needed by vlc, bookworm amd64)\n"
         );
-        let off = status(&Prefetcher { doing: "off".into(), ..Prefetcher::default() });
+        let off = format_status(&Prefetcher { doing: "off".into(), ..Prefetcher::default() });
         assert!(
             off.starts_with("off: 0 of 0 packages cached") && off.ends_with("  [helper]\n  enabled = true\n"),
             "{off}"
@@ -280,20 +285,20 @@ mod tests {
         };
         let both = [prefetch("vlc:amd64", "present", None), prefetch("mc:all", "failed", Some("it is gone"))];
         assert_eq!(
-            list(&both),
+            format_list(&both),
             "present   listed   vlc:amd64  3     2.0 KiB\nfailed    listed   mc:all     3     2.0 KiB  it is gone\n"
         );
-        assert_eq!(list(&[]), "No packages are selected for prefetching.\n");
-        let report = Import {
+        assert_eq!(format_list(&[]), "No packages are selected for prefetching.\n");
+        let report = ImportProgress {
             files_total: 9,
             imported: 2,
             bytes: 4096,
             known: 3,
             unknown: 3,
             refused_total: 1,
-            ..Import::default()
+            ..ImportProgress::default()
         };
         let expected = "9 files: 2 imported (4.0 KiB), 3 already cached, 3 not listed in any known repository, 1 rejected\n  /a: torn\n";
-        assert_eq!(imported(&Import { refused: vec!["/a: torn".into()], ..report }), expected);
+        assert_eq!(format_import(&ImportProgress { refused: vec!["/a: torn".into()], ..report }), expected);
     }
 }

@@ -4,9 +4,11 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{Loaded, Shown};
+use crate::config::{DisplayedSetting, LoadedConfig};
 use crate::os::clock::Timestamp;
-use crate::telemetry::status::{Client, Clients, Download, Drain, Found, Lookup, Purged, Site, Verify, Why};
+use crate::telemetry::status::{
+    Client, Clients, Download, DrainProgress, ExplainedFile, Explanation, Lookup, PurgeSummary, Site, VerifyProgress,
+};
 
 /// Formats a table of the site's nodes, including missing ones, followed by any other sites on the network.
 pub(super) fn nodes(site: &Site) -> String {
@@ -85,7 +87,7 @@ pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
 }
 
 /// Formats the output of `imirror why`, with one section per matching file.
-pub(super) fn why(why: &Why, now: Timestamp) -> String {
+pub(super) fn why(why: &Explanation, now: Timestamp) -> String {
     if why.found.is_empty() {
         return format!(
             "No client has requested {}, and no known repository lists it. Check the spelling.\n",
@@ -93,7 +95,7 @@ pub(super) fn why(why: &Why, now: Timestamp) -> String {
         );
     }
     let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
-    let file = |found: &Found| {
+    let file = |found: &ExplainedFile| {
         let lines = found.lines(ago, bytes).into_iter().map(|(name, line)| format!("  {name:<13} {line}\n"));
         format!("{}\n\n{}", found.now.url, lines.collect::<String>())
     };
@@ -129,23 +131,23 @@ pub(super) fn lookup(found: &Lookup, now: Timestamp) -> String {
         ([], nodes) => row("site", &format!("cached on {nodes} other nodes")),
         (nodes, _) => row("site", &format!("cached on {}", nodes.join(", "))),
     }
-    if let Some(under_way) = &found.download {
-        row("download", &download(under_way));
+    if let Some(in_progress) = &found.download {
+        row("download", &download(in_progress));
     }
-    if let Some(said) = &found.said {
-        let verified = match said.verified {
+    if let Some(listed) = &found.said {
+        let verified = match listed.verified {
             Some(true) => "; the cached file matches",
             Some(false) => "; the cached file does not match",
             None => "",
         };
-        let text = match &said.digest {
-            _ if said.generation == "superseded" => "the repository now lists other versions instead".to_owned(),
-            Some(digest) => format!("the {} metadata lists {digest}{verified}", said.generation),
-            None => format!("the {} metadata lists this file", said.generation),
+        let text = match &listed.digest {
+            _ if listed.generation == "superseded" => "the repository now lists other versions instead".to_owned(),
+            Some(digest) => format!("the {} metadata lists {digest}{verified}", listed.generation),
+            None => format!("the {} metadata lists this file", listed.generation),
         };
         row("repo", &text);
-        if !said.root.is_empty() {
-            row("", &said.root);
+        if !listed.root.is_empty() {
+            row("", &listed.root);
         }
     }
     if let Some(popularity) = found.popularity {
@@ -158,12 +160,12 @@ pub(super) fn lookup(found: &Lookup, now: Timestamp) -> String {
     screen
 }
 
-pub(super) fn verifying(report: &Verify) -> String {
+pub(super) fn verify_progress(report: &VerifyProgress) -> String {
     let found = if report.dropped == 0 { String::new() } else { format!(", {} damaged", report.dropped) };
     format!("{} of {} objects, {} read{found}", report.objects, report.objects_total, bytes(report.bytes))
 }
 
-pub(super) fn verify(report: &Verify) -> String {
+pub(super) fn verify_result(report: &VerifyProgress) -> String {
     let found = match report.dropped {
         _ if report.failed => "some files could not be read; see the node's log".into(),
         0 => "no damage found".into(),
@@ -174,7 +176,7 @@ pub(super) fn verify(report: &Verify) -> String {
     format!("{} objects, {} read: {found}\n", report.objects, bytes(report.bytes))
 }
 
-pub(super) fn purged(purged: &Purged, repo: bool) -> String {
+pub(super) fn purge_result(purged: &PurgeSummary, repo: bool) -> String {
     if purged.forgotten == 0 && purged.unanswered.is_empty() {
         let all = if repo { "" } else { " To purge every URL with this prefix, add --repo." };
         return format!("No node has cached this URL.{all}\n");
@@ -191,13 +193,13 @@ pub(super) fn purged(purged: &Purged, repo: bool) -> String {
     format!("Purged {} {files} from {nodes}{silent}\n", purged.forgotten)
 }
 
-pub(super) fn draining(report: &Drain) -> String {
+pub(super) fn drain_progress(report: &DrainProgress) -> String {
     // The count is of files rather than objects, because an object that is cached under several keys counts once per
     // key.
     format!("{} of {} files, {} handed over", report.objects, report.objects_total, report.handed)
 }
 
-pub(super) fn drained(report: &Drain) -> String {
+pub(super) fn drain_result(report: &DrainProgress) -> String {
     let left = match report.left {
         0 => "all files are also cached on other nodes, so this node can be stopped now".to_owned(),
         left => format!("{left} could not be copied to another node and will be downloaded again on request"),
@@ -206,7 +208,7 @@ pub(super) fn drained(report: &Drain) -> String {
 }
 
 /// Formats the effective configuration as TOML, with the origin of each value in a comment.
-pub(super) fn configuration(shown: &[Shown], loaded: &Loaded) -> String {
+pub(super) fn configuration(shown: &[DisplayedSetting], loaded: &LoadedConfig) -> String {
     let mut screen = String::new();
     for file in &loaded.files {
         let _ = writeln!(screen, "# loaded from: {}", file.display());
@@ -228,7 +230,7 @@ pub(super) fn configuration(shown: &[Shown], loaded: &Loaded) -> String {
     screen
 }
 
-pub(super) fn checked(files: &[PathBuf]) -> String {
+pub(super) fn config_check_result(files: &[PathBuf]) -> String {
     match files {
         [] => "The configuration is valid. No file was found, so the defaults apply.\n".into(),
         files => {
@@ -266,7 +268,7 @@ pub(super) fn percent(part: Option<f64>) -> String {
 }
 
 /// Truncates `text` to `width` characters, ending it with `..` if anything was removed.
-pub(super) fn fitted(text: &str, width: usize) -> String {
+pub(super) fn truncate(text: &str, width: usize) -> String {
     match text.char_indices().nth(width) {
         None => text.to_owned(),
         Some(_) if width < 3 => String::new(),

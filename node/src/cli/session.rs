@@ -10,7 +10,7 @@ use rustix::net::RecvFlags;
 use serde_json::Value;
 
 /// The maximum size of a response body, in bytes.
-const ANSWER_MAX: u64 = 64 << 20;
+const RESPONSE_MAX: u64 = 64 << 20;
 
 /// The maximum length of a status or header line, in bytes.
 const LINE_MAX: u64 = 16 * 1024;
@@ -19,7 +19,7 @@ const LINE_MAX: u64 = 16 * 1024;
 pub(super) struct Session {
     stream: BufReader<TcpStream>,
     host: String,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Session {
@@ -27,14 +27,14 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the name does not resolve or none of its addresses accepts the connection.
-    pub(super) fn open(node: &str, patience: Duration) -> io::Result<Self> {
+    pub(super) fn open(node: &str, timeout: Duration) -> io::Result<Self> {
         let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
         for address in node.to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, patience) {
+            match TcpStream::connect_timeout(&address, timeout) {
                 Ok(stream) => {
                     stream.set_nodelay(true)?;
-                    stream.set_write_timeout(Some(patience))?;
-                    return Ok(Self { stream: BufReader::new(stream), host: node.to_owned(), patience });
+                    stream.set_write_timeout(Some(timeout))?;
+                    return Ok(Self { stream: BufReader::new(stream), host: node.to_owned(), timeout });
                 }
                 Err(error) => last = error,
             }
@@ -47,7 +47,7 @@ impl Session {
     /// # Errors
     /// Fails if the response is invalid, is not a 200 or does not arrive in time. The session is unusable afterwards.
     pub(super) fn get(&mut self, path: &str) -> io::Result<Value> {
-        self.stream.get_ref().set_read_timeout(Some(self.patience))?;
+        self.stream.get_ref().set_read_timeout(Some(self.timeout))?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
         self.stream.get_mut().write_all(request.as_bytes())?;
         let is_right = self.line()?.split(' ').nth(1) == Some("200");
@@ -62,7 +62,7 @@ impl Session {
                 _ => {}
             }
         }
-        let length = length.filter(|length| is_right && *length <= ANSWER_MAX);
+        let length = length.filter(|length| is_right && *length <= RESPONSE_MAX);
         let mut body = vec![0; length.and_then(|it| usize::try_from(it).ok()).ok_or(io::ErrorKind::InvalidData)?];
         self.stream.read_exact(&mut body)?;
         Ok(serde_json::from_slice(&body)?)
@@ -76,22 +76,22 @@ impl Session {
 
     /// Waits for `wait` and returns whether the node is still connected. Returns false as soon as the connection
     /// closes.
-    pub(super) fn lives(&mut self, wait: Duration) -> bool {
+    pub(super) fn stays_connected(&mut self, wait: Duration) -> bool {
         let waited = self.stream.get_ref().set_read_timeout(Some(wait));
         let read = waited.and_then(|()| self.stream.fill_buf().map(<[u8]>::len));
         matches!(read, Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut))
     }
 
     /// Returns a handle with which other threads can check the connection while the session is in use.
-    pub(super) fn probe(&self) -> io::Result<Probe> {
-        self.stream.get_ref().try_clone().map(Probe)
+    pub(super) fn probe(&self) -> io::Result<ConnectionProbe> {
+        self.stream.get_ref().try_clone().map(ConnectionProbe)
     }
 }
 
 /// A handle for checking whether the connection of a [`Session`] is still open.
-pub(super) struct Probe(TcpStream);
+pub(super) struct ConnectionProbe(TcpStream);
 
-impl Probe {
+impl ConnectionProbe {
     /// Returns whether the connection is still open, without blocking or consuming any data.
     pub(super) fn is_open(&self) -> bool {
         let look = RecvFlags::PEEK | RecvFlags::DONTWAIT;
@@ -107,17 +107,17 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    const PATIENCE: Duration = Duration::from_millis(200);
+    const TIMEOUT: Duration = Duration::from_millis(200);
 
-    /// Starts a loopback server that sends `answer` on each connection and then closes it.
-    fn server(answer: &'static str) -> String {
+    /// Starts a loopback server that sends `response` on each connection and then closes it.
+    fn server(response: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let mut stream = stream.unwrap();
                 let _ = stream.read(&mut [0; 1024]);
-                let _ = stream.write_all(answer.as_bytes());
+                let _ = stream.write_all(response.as_bytes());
             }
         });
         address
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn only_complete_200_responses_are_accepted() {
-        let get = |answer| Session::open(&server(answer), PATIENCE).and_then(|mut session| session.get("/x"));
+        let get = |response| Session::open(&server(response), TIMEOUT).and_then(|mut session| session.get("/x"));
         assert_eq!(get("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n[1]").unwrap(), serde_json::json!([1]));
         for wrong in [
             "HTTP/1.1 404 Not Found\r\nContent-Length: 3\r\n\r\n[1]",
@@ -142,10 +142,10 @@ mod tests {
     #[test]
     fn hung_node_times_out_and_closed_connection_is_detected() {
         let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut session = Session::open(&hanging.local_addr().unwrap().to_string(), PATIENCE).unwrap();
+        let mut session = Session::open(&hanging.local_addr().unwrap().to_string(), TIMEOUT).unwrap();
         let (mut accepted, _) = hanging.accept().unwrap();
         assert!(session.get("/x").is_err());
-        assert!(session.lives(Duration::from_millis(1)));
+        assert!(session.stays_connected(Duration::from_millis(1)));
         let probe = session.probe().unwrap();
         assert!(probe.is_open());
         accepted.write_all(b"x").unwrap();
@@ -153,6 +153,6 @@ mod tests {
         session.stream.read_exact(&mut [0]).unwrap();
         drop(accepted);
         assert!(!probe.is_open());
-        assert!(!session.lives(Duration::from_secs(600)), "at once");
+        assert!(!session.stays_connected(Duration::from_secs(600)), "at once");
     }
 }

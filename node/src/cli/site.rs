@@ -9,10 +9,10 @@ use imirror_protocol::token::Token;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{WrongUsage, ask, control, install};
+use super::{UsageError, control, install, request};
 use crate::cluster::identity;
-use crate::config::{ConfigError, Loaded};
-use crate::server::program::{self, Program};
+use crate::config::{ConfigError, LoadedConfig};
+use crate::server::binary::{self, BinaryInfo};
 use crate::server::setup;
 use crate::telemetry::status::Status;
 
@@ -20,11 +20,11 @@ use crate::telemetry::status::Status;
 const TOKEN_MAX: u64 = 4096;
 
 /// The state directory of the system service, which contains its token.
-const STATE_OF_THE_SERVICE: &str = "/var/lib/imirror";
+const SERVICE_STATE_DIR: &str = "/var/lib/imirror";
 
 /// The output of `imirror site show` and `imirror site new`.
 #[derive(Debug, Serialize)]
-pub(super) struct Shown {
+pub(super) struct SiteInfo {
     /// The public ID of the site.
     id: String,
     /// The secret token that grants membership of the site.
@@ -33,11 +33,11 @@ pub(super) struct Shown {
     join: String,
     /// The installation and setup commands for other machines. They are available only while the node is running.
     #[serde(flatten)]
-    lines: Lines,
+    lines: JoinCommands,
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Lines {
+struct JoinCommands {
     /// The command that installs a node on a machine without imirror.
     install: Option<String>,
     /// The client setup command.
@@ -46,16 +46,16 @@ struct Lines {
     client_checked: Option<String>,
 }
 
-impl Shown {
+impl SiteInfo {
     fn of(token: &Token) -> Self {
-        let spelled = token.spelled();
+        let spelled = token.to_text();
         let join = format!("imirror join {spelled}");
-        Self { id: token.site_id().to_string(), join, token: spelled, lines: Lines::default() }
+        Self { id: token.site_id().to_string(), join, token: spelled, lines: JoinCommands::default() }
     }
 }
 
-pub(super) fn screen(shown: &Shown) -> String {
-    let Shown { id, token, join, lines } = shown;
+pub(super) fn screen(shown: &SiteInfo) -> String {
+    let SiteInfo { id, token, join, lines } = shown;
     let more = [
         ("To set up a client, run this on it", &lines.client),
         ("To set up a client and verify the script first, run this instead", &lines.client_checked),
@@ -70,22 +70,22 @@ pub(super) fn screen(shown: &Shown) -> String {
 }
 
 /// Creates a new site by generating and saving a token.
-pub(super) fn found(loaded: &Loaded, force: bool) -> anyhow::Result<Shown> {
+pub(super) fn create(loaded: &LoadedConfig, force: bool) -> anyhow::Result<SiteInfo> {
     let token = identity::new_token()?;
-    keep(loaded, &token, force)?;
-    if control::ask(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
-        let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", restart(loaded));
+    save_token(loaded, &token, force)?;
+    if control::request(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
+        let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", restart_hint(loaded));
     }
-    Ok(Shown::of(&token))
+    Ok(SiteInfo::of(&token))
 }
 
 /// Returns the token of this machine's site, with the commands for joining it.
-pub(super) fn show(loaded: Loaded) -> anyhow::Result<Shown> {
+pub(super) fn show(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
     match (loaded.token_problem, loaded.config.site.token) {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
         (None, Some(token)) => {
-            let mut shown = Shown::of(&token);
-            if let Some((node, lines)) = lines(&loaded.config.socket, &token) {
+            let mut shown = SiteInfo::of(&token);
+            if let Some((node, lines)) = join_commands(&loaded.config.socket, &token) {
                 shown.join = format!("{} --node {node}", shown.join);
                 shown.lines = lines;
             }
@@ -101,14 +101,14 @@ pub(super) fn show(loaded: Loaded) -> anyhow::Result<Shown> {
 
 /// Returns the running node's address and the commands that other machines use to connect to it. Returns `None` if no
 /// node is running or it has only a loopback address.
-fn lines(socket: &Path, token: &Token) -> Option<(SocketAddr, Lines)> {
-    let status: Status = ask(socket, "GET", "/-/api/status").ok()?;
+fn join_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, JoinCommands)> {
+    let status: Status = request(socket, "GET", "/-/api/status").ok()?;
     let address = status.node.address;
     let node: SocketAddr = address.parse().ok().filter(|node: &SocketAddr| !node.ip().is_loopback())?;
     // Older nodes do not serve their binary, so the installation command is optional.
-    let program: Option<Program> = ask(socket, "GET", "/-/api/program").ok();
-    let lines = Lines {
-        install: program.map(|program| line(&token.spelled(), node, &program)),
+    let program: Option<BinaryInfo> = request(socket, "GET", "/-/api/program").ok();
+    let lines = JoinCommands {
+        install: program.map(|program| install_command(&token.to_text(), node, &program)),
         client: Some(setup::command(&address)),
         client_checked: Some(setup::checked_command(&address)),
     };
@@ -118,12 +118,12 @@ fn lines(socket: &Path, token: &Token) -> Option<(SocketAddr, Lines)> {
 /// Builds the command that downloads the installation script, verifies its checksum and runs it. The script in turn
 /// contains the digest of the binary. The token is passed on standard input, because other users can see a process's
 /// arguments.
-pub(super) fn line(token: &str, node: SocketAddr, program: &Program) -> String {
+pub(super) fn install_command(token: &str, node: SocketAddr, program: &BinaryInfo) -> String {
     let name = node.to_string();
-    let sha256 = Sha256::digest(program::script(program, &name));
+    let sha256 = Sha256::digest(binary::script(program, &name));
     let steps = [
         r#"no() { echo "imirror: $*" >&2; exit 1; }"#,
-        &format!("u={}", program::script_url(&name)),
+        &format!("u={}", binary::script_url(&name)),
         "unset http_proxy all_proxy ALL_PROXY",
         r#"s=$(if command -v curl >/dev/null; then curl -fsS $u; else wget -qO- $u; fi) || no "cannot fetch $u""#,
         &format!(
@@ -149,21 +149,21 @@ pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
     };
     let parsed = Token::parse(&text);
     Ok(parsed.map_err(|bad| {
-        WrongUsage(format!("{bad}. To get the token, run `imirror site show` on a node of the site."))
+        UsageError(format!("{bad}. To get the token, run `imirror site show` on a node of the site."))
     })?)
 }
 
 /// Saves a token from another machine. Returns false if this machine already had the same token.
-pub(super) fn adopt(loaded: &Loaded, token: &Token) -> anyhow::Result<bool> {
+pub(super) fn save_joined_token(loaded: &LoadedConfig, token: &Token) -> anyhow::Result<bool> {
     let is_new = loaded.config.site.token.as_ref() != Some(token);
     if is_new {
-        keep(loaded, token, true)?;
+        save_token(loaded, token, true)?;
     }
     Ok(is_new)
 }
 
 /// Saves a peer's address, so that the node contacts it first on its next start.
-pub(super) fn remember(loaded: &Loaded, node: SocketAddr) -> anyhow::Result<()> {
+pub(super) fn save_peer_address(loaded: &LoadedConfig, node: SocketAddr) -> anyhow::Result<()> {
     let file = loaded.config.state_dir.join("peers");
     let met = std::fs::read_to_string(&file).unwrap_or_default();
     identity::write_private(&file, format!("{node}\n{met}").as_bytes())
@@ -171,15 +171,15 @@ pub(super) fn remember(loaded: &Loaded, node: SocketAddr) -> anyhow::Result<()> 
 }
 
 /// Joins the site of the given token, and returns a message that describes the next step.
-pub(super) fn join(loaded: &Loaded, text: &str, node: Option<SocketAddr>) -> anyhow::Result<String> {
+pub(super) fn join(loaded: &LoadedConfig, text: &str, node: Option<SocketAddr>) -> anyhow::Result<String> {
     let token = read_token(text)?;
-    let is_new = adopt(loaded, &token)?;
-    node.map_or(Ok(()), |node| remember(loaded, node))?;
-    let running: Option<Status> = ask(&loaded.config.socket, "GET", "/-/api/status").ok();
+    let is_new = save_joined_token(loaded, &token)?;
+    node.map_or(Ok(()), |node| save_peer_address(loaded, node))?;
+    let running: Option<Status> = request(&loaded.config.socket, "GET", "/-/api/status").ok();
     let id = token.site_id().to_string();
     Ok(match running {
         Some(running) if running.site.id != id => {
-            format!("This machine will join site {id} when the node restarts: {}\n", restart(loaded))
+            format!("This machine will join site {id} when the node restarts: {}\n", restart_hint(loaded))
         }
         None if is_new => format!("This machine is part of site {id}. Start the node: {}\n", start(loaded)),
         _ => format!("This machine is already part of site {id}.\n"),
@@ -187,16 +187,16 @@ pub(super) fn join(loaded: &Loaded, text: &str, node: Option<SocketAddr>) -> any
 }
 
 /// Returns instructions for restarting the node that uses this configuration.
-fn restart(loaded: &Loaded) -> &'static str {
-    if is_of_service(loaded) { "systemctl restart imirror" } else { "stop it with Ctrl-C and start it again" }
+fn restart_hint(loaded: &LoadedConfig) -> &'static str {
+    if is_service_config(loaded) { "systemctl restart imirror" } else { "stop it with Ctrl-C and start it again" }
 }
 
-fn start(loaded: &Loaded) -> &'static str {
-    if is_of_service(loaded) { "systemctl start imirror" } else { "imirror run" }
+fn start(loaded: &LoadedConfig) -> &'static str {
+    if is_service_config(loaded) { "systemctl start imirror" } else { "imirror run" }
 }
 
-fn is_of_service(loaded: &Loaded) -> bool {
-    Path::new(install::UNIT).exists() && loaded.config.state_dir == Path::new(STATE_OF_THE_SERVICE)
+fn is_service_config(loaded: &LoadedConfig) -> bool {
+    Path::new(install::UNIT).exists() && loaded.config.state_dir == Path::new(SERVICE_STATE_DIR)
 }
 
 /// Checks that the command is being run by the user who owns this machine's node.
@@ -206,20 +206,20 @@ fn is_of_service(loaded: &Loaded) -> bool {
 ///
 /// # Errors
 /// Fails with a message that explains which user should run the command.
-pub(super) fn check_user(loaded: &Loaded) -> anyhow::Result<()> {
+pub(super) fn check_user(loaded: &LoadedConfig) -> anyhow::Result<()> {
     let is_by_default = loaded.shown.iter().any(|shown| shown.key == "state_dir" && shown.origin == "default");
     if !is_by_default || loaded.config.state_dir.join("node.key").exists() {
         return Ok(());
     }
     let has_service = Path::new(install::UNIT).exists();
-    if loaded.config.state_dir != Path::new(STATE_OF_THE_SERVICE) {
+    if loaded.config.state_dir != Path::new(SERVICE_STATE_DIR) {
         if has_service {
             bail!(
                 "imirror is installed as a system service, and only root can view or change its site. Run this \
                  command with sudo. To use a node of your own, pass its directory with --state-dir."
             );
         }
-    } else if !has_service && let Some(user) = control::user_of_node() {
+    } else if !has_service && let Some(user) = control::node_owner() {
         bail!(
             "the node is running as user {user}. Run this command as {user}, without sudo. To turn that node into \
              a service, run `imirror install`."
@@ -228,10 +228,10 @@ pub(super) fn check_user(loaded: &Loaded) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn keep(loaded: &Loaded, token: &Token, replace: bool) -> anyhow::Result<()> {
+fn save_token(loaded: &LoadedConfig, token: &Token, replace: bool) -> anyhow::Result<()> {
     let configured = |key: &str| loaded.shown.iter().find(|shown| shown.key == key && shown.value.is_some());
     if let Some(shown) = configured("site.token").or_else(|| configured("site.token_file")) {
         bail!("the token is set by `{}` ({}). Change or remove that setting first.", shown.key, shown.origin);
     }
-    identity::keep_token(&loaded.config.state_dir, token, replace)
+    identity::save_token(&loaded.config.state_dir, token, replace)
 }

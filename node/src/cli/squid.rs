@@ -14,40 +14,40 @@ use anyhow::Context;
 use clap::Args;
 use parking_lot::RwLock;
 
-use super::session::{Probe, Session};
-use super::{Output, WrongUsage};
+use super::session::{ConnectionProbe, Session};
+use super::{Output, UsageError};
 use crate::config::{ClientAddress, Config, units};
 use crate::content::Url;
 use crate::os::clock::{Clock, Timestamp};
 use crate::server::pages::encoded;
-use crate::squid::lines::{self, Cut, Line, Reply, Splitter};
-use crate::squid::rewrite::{Node, Nodes, Returned};
-use crate::squid::snippet::{Kind, Match, Snippet, Wish, snippet};
-use crate::squid::watch::{Act, Watch};
+use crate::squid::lines::{self, HelperResponse, Line, LineSplitter, SplitLine};
+use crate::squid::rewrite::{Node, Nodes, ProxiedClients};
+use crate::squid::snippet::{Kind, Match, Snippet, SnippetOptions, snippet};
+use crate::squid::watch::{Action, SnippetWatcher};
 use crate::telemetry::Status;
 
 /// The timeout for requests to a node. A node that takes longer is treated as down.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The default address of the local node. The helpers cannot look up the real one, because Squid's user can neither
 /// read the node's configuration nor open its control socket.
-const HERE: &str = "localhost:3142";
+const LOCAL_NODE: &str = "localhost:3142";
 
 /// The default ports for ICP and for the central proxy, used if the configuration does not set them.
 const ICP_PORT: u16 = 3130;
 const FRONT_PORT: u16 = 3129;
 
 /// The polling interval for the state of the nodes. It catches the failures that do not close a connection.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time after startup by which a node is expected to have discovered its peers.
-const SETTLE: Duration = Duration::from_secs(5);
+const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum size of one batched query, in bytes. A node accepts request lines of up to 64 KiB.
 const BATCH_BYTES: usize = 48 * 1024;
 
 #[derive(Debug, Args)]
-pub(super) struct Configuring {
+pub(super) struct SquidConfigArgs {
     /// How Squid uses the nodes.
     #[arg(long, value_enum, default_value = "carp")]
     kind: Kind,
@@ -80,7 +80,7 @@ pub(super) struct Configuring {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Rewriting {
+pub(super) struct SquidRewriteArgs {
     /// Redirect clients to the node with a 302 response. Clients must be able to reach the node. A client that uses
     /// Squid as its proxy follows the redirect through Squid.
     #[arg(long)]
@@ -89,22 +89,22 @@ pub(super) struct Rewriting {
     #[arg(long)]
     all: bool,
     /// Send requests to this node. Repeat the option to use several nodes.
-    #[arg(long, value_name = "HOST:PORT", default_value = HERE)]
+    #[arg(long, value_name = "HOST:PORT", default_value = LOCAL_NODE)]
     node: Vec<String>,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Naming {
+pub(super) struct SquidStoreIdArgs {
     /// Query this node for store IDs.
-    #[arg(long, value_name = "HOST:PORT", default_value = HERE)]
+    #[arg(long, value_name = "HOST:PORT", default_value = LOCAL_NODE)]
     node: String,
 }
 
-impl Configuring {
+impl SquidConfigArgs {
     /// Generates the Squid configuration, assuming that all nodes of the site are configured like this one.
     pub(super) fn snippet(&self, status: &Status, config: &Config) -> anyhow::Result<Snippet> {
         let (icp, central) = (config.icp.listen, &config.central_proxy);
-        let wish = Wish {
+        let options = SnippetOptions {
             kind: self.kind,
             by: self.by,
             icp_port: self.icp_port.or(icp.map(|address| address.port())).unwrap_or(ICP_PORT),
@@ -112,8 +112,8 @@ impl Configuring {
             front_port: self.front_port.or(central.address.as_ref().map(|address| address.port)).unwrap_or(FRONT_PORT),
             client_address: self.client_address.unwrap_or(central.client_address),
         };
-        let settled = settled(status);
-        snippet(settled.as_ref().unwrap_or(status), wish).map_err(anyhow::Error::msg)
+        let settled = wait_for_discovery(status);
+        snippet(settled.as_ref().unwrap_or(status), options).map_err(anyhow::Error::msg)
     }
 
     pub(super) fn watched(&self) -> Option<&Path> {
@@ -123,14 +123,15 @@ impl Configuring {
 
 /// Gives a node that has just started time to discover its peers, and returns its updated status. Returns `None` if no
 /// wait was needed or the node stopped responding.
-fn settled(status: &Status) -> Option<Status> {
+fn wait_for_discovery(status: &Status) -> Option<Status> {
     let clock = Clock::system();
-    let is_new = |status: &Status| clock.now().since(status.node.started) < SETTLE && status.site.nodes.len() < 2;
+    let is_new =
+        |status: &Status| clock.now().since(status.node.started) < DISCOVERY_TIME && status.site.nodes.len() < 2;
     let mut last = None;
     while is_new(last.as_ref().unwrap_or(status)) {
-        std::thread::sleep(PATIENCE);
-        let asked = Session::open(&status.node.address, PATIENCE).and_then(|mut node| node.get("/-/api/status"));
-        last = Some(serde_json::from_value(asked.ok()?).ok()?);
+        std::thread::sleep(TIMEOUT);
+        let request = Session::open(&status.node.address, TIMEOUT).and_then(|mut node| node.get("/-/api/status"));
+        last = Some(serde_json::from_value(request.ok()?).ok()?);
     }
     last
 }
@@ -143,40 +144,40 @@ fn client_address(text: &str) -> Result<ClientAddress, &'static str> {
 ///
 /// # Errors
 /// Fails if `--every` is invalid or the file cannot be written.
-pub(super) fn keep(file: &Path, wanted: &Configuring, config: &Config) -> anyhow::Result<()> {
+pub(super) fn keep_updated(file: &Path, wanted: &SquidConfigArgs, config: &Config) -> anyhow::Result<()> {
     let every = units::duration(&wanted.every).ok_or_else(|| {
-        WrongUsage(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", wanted.every))
+        UsageError(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", wanted.every))
     })?;
     let clock = Clock::system();
-    let mut watch = Watch::new(every, fs::read_to_string(file).ok());
-    let mut said = String::new();
+    let mut watch = SnippetWatcher::new(every, fs::read_to_string(file).ok());
+    let mut last_logged = String::new();
     loop {
-        let made = super::ask::<Status>(&config.socket, "GET", "/-/api/status");
+        let made = super::request::<Status>(&config.socket, "GET", "/-/api/status");
         let made = made.and_then(|status| wanted.snippet(&status, config));
-        let trouble = made.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
-        say_once(&mut said, trouble.unwrap_or_default());
-        match watch.looked(clock.now(), made.ok().map(|snippet| snippet.text)) {
-            Act::Nothing => {}
-            Act::Write(text) => {
+        let problem = made.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
+        log_once(&mut last_logged, problem.unwrap_or_default());
+        match watch.next_action(clock.now(), made.ok().map(|snippet| snippet.text)) {
+            Action::Nothing => {}
+            Action::Write(text) => {
                 replace(file, &text)?;
                 watch.wrote(text);
-                watch.reconfigured(clock.now(), reconfigured(&wanted.reconfigure));
+                watch.reconfigured(clock.now(), reconfigure(&wanted.reconfigure));
             }
-            Act::Reconfigure => watch.reconfigured(clock.now(), reconfigured(&wanted.reconfigure)),
+            Action::Reconfigure => watch.reconfigured(clock.now(), reconfigure(&wanted.reconfigure)),
         }
-        std::thread::sleep((every / 4).clamp(Duration::from_millis(50), LOOK_EVERY));
+        std::thread::sleep((every / 4).clamp(Duration::from_millis(50), POLL_INTERVAL));
     }
 }
 
-fn say_once(said: &mut String, words: String) {
-    if *said != words && !words.is_empty() {
-        tell(&words);
+fn log_once(last_logged: &mut String, message: String) {
+    if *last_logged != message && !message.is_empty() {
+        log(&message);
     }
-    *said = words;
+    *last_logged = message;
 }
 
-fn tell(words: &str) {
-    let _ = writeln!(io::stderr(), "imirror: {words}");
+fn log(message: &str) {
+    let _ = writeln!(io::stderr(), "imirror: {message}");
 }
 
 /// Replaces a file atomically, so that Squid never reads a partial configuration.
@@ -193,42 +194,43 @@ fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
 }
 
 /// Runs the command that reconfigures Squid, and returns whether it succeeded.
-fn reconfigured(command: &str) -> bool {
-    let ran = Command::new("sh").args(["-c", command]).status();
-    let trouble = match ran {
+fn reconfigure(command: &str) -> bool {
+    let exit_status = Command::new("sh").args(["-c", command]).status();
+    let problem = match exit_status {
         Ok(status) if status.success() => return true,
         Ok(status) => status.to_string(),
         Err(error) => error.to_string(),
     };
-    tell(&format!("`{command}` failed ({trouble}); it will be retried"));
+    log(&format!("`{command}` failed ({problem}); it will be retried"));
     false
 }
 
 /// Runs as Squid's `url_rewrite_program` until Squid closes standard input.
-pub(super) fn rewrite(wanted: &Rewriting) -> anyhow::Result<()> {
-    let live = Live::default();
+pub(super) fn rewrite(wanted: &SquidRewriteArgs) -> anyhow::Result<()> {
+    let live = LiveNodes::default();
     let looked = live.clone();
-    let returned = wanted.redirect.then(Returned::default);
+    let returned = wanted.redirect.then(ProxiedClients::default);
     // Poll the nodes once before serving, so that the first response already uses those that are up.
-    let mut look = Look::new(wanted);
-    look.once(&live);
+    let mut look = NodeMonitor::new(wanted);
+    look.poll(&live);
     std::thread::spawn(move || {
         loop {
-            look.again(&looked);
+            look.poll_forever(&looked);
         }
     });
-    serve(|asked, out| {
+    serve(|request, out| {
         let nodes = live.nodes();
-        for line in asked {
-            let asked = line.borrowed();
-            let url = asked.and_then(|asked| nodes.rewritten(&asked));
+        for line in request {
+            let request = line.borrowed();
+            let url = request.and_then(|request| nodes.rewritten(&request));
             // Check every request, even one that is not rewritten, because any of them can reveal a redirected client
             // that came back through Squid.
-            let leaves = asked.zip(returned.as_ref()).is_some_and(|(asked, known)| !known.includes(&asked, &nodes));
+            let leaves =
+                request.zip(returned.as_ref()).is_some_and(|(request, known)| !known.includes(&request, &nodes));
             let reply = match &url {
-                Some(url) if leaves => Reply::Redirect(url),
-                Some(url) => Reply::Rewrite(url),
-                None => Reply::Unchanged,
+                Some(url) if leaves => HelperResponse::Redirect(url),
+                Some(url) => HelperResponse::Rewrite(url),
+                None => HelperResponse::Unchanged,
             };
             lines::write(out, line.channel(), reply);
         }
@@ -237,79 +239,79 @@ pub(super) fn rewrite(wanted: &Rewriting) -> anyhow::Result<()> {
 
 /// The nodes that are currently known to be up, shared with the thread that monitors them.
 #[derive(Clone, Default)]
-struct Live(Arc<RwLock<Known>>);
+struct LiveNodes(Arc<RwLock<LiveNodesState>>);
 
 #[derive(Default)]
-struct Known {
+struct LiveNodesState {
     nodes: Arc<Nodes>,
     /// The connections to the nodes that supplied the list.
-    by: Vec<Probe>,
+    by: Vec<ConnectionProbe>,
 }
 
-impl Live {
+impl LiveNodes {
     /// Returns the nodes that are up. The list is empty if any monitored connection has closed, so that Squid is not
     /// sent to a stopped node before the monitoring thread has noticed.
     fn nodes(&self) -> Arc<Nodes> {
         let known = self.0.read();
-        if known.by.iter().all(Probe::is_open) { known.nodes.clone() } else { Arc::default() }
+        if known.by.iter().all(ConnectionProbe::is_open) { known.nodes.clone() } else { Arc::default() }
     }
 
-    fn are(&self, nodes: Vec<Node>, by: Vec<Probe>) {
-        let known = Known { nodes: Arc::new(Nodes::new(nodes)), by };
+    fn set(&self, nodes: Vec<Node>, by: Vec<ConnectionProbe>) {
+        let known = LiveNodesState { nodes: Arc::new(Nodes::new(nodes)), by };
         *self.0.write() = known;
     }
 }
 
 /// Monitors which nodes are up.
-struct Look {
+struct NodeMonitor {
     all: bool,
     /// The nodes to query, each with its connection. A connection closes as soon as its node exits.
-    asked: Vec<(String, Option<Session>)>,
+    nodes: Vec<(String, Option<Session>)>,
 }
 
-impl Look {
-    fn new(wanted: &Rewriting) -> Self {
-        Self { all: wanted.all, asked: wanted.node.iter().map(|node| (node.clone(), None)).collect() }
+impl NodeMonitor {
+    fn new(wanted: &SquidRewriteArgs) -> Self {
+        Self { all: wanted.all, nodes: wanted.node.iter().map(|node| (node.clone(), None)).collect() }
     }
 
-    fn once(&mut self, live: &Live) {
+    fn poll(&mut self, live: &LiveNodes) {
         let mut living = BTreeMap::new();
-        for (node, session) in &mut self.asked {
-            let opened = session.take().map_or_else(|| Session::open(node, PATIENCE), Ok);
+        for (node, session) in &mut self.nodes {
+            let opened = session.take().map_or_else(|| Session::open(node, TIMEOUT), Ok);
             let status = opened.and_then(|mut open| {
                 let status: Status = serde_json::from_value(open.get("/-/api/status")?)?;
                 *session = Some(open);
                 Ok(status)
             });
             if let Ok(status) = status {
-                living.extend(chosen(&status, node, self.all).map(|node| (node.id.clone(), node)));
+                living.extend(select_nodes(&status, node, self.all).map(|node| (node.id.clone(), node)));
             }
         }
-        let by = self.asked.iter().filter_map(|(_, session)| session.as_ref()?.probe().ok()).collect();
-        live.are(living.into_values().collect(), by);
+        let by = self.nodes.iter().filter_map(|(_, session)| session.as_ref()?.probe().ok()).collect();
+        live.set(living.into_values().collect(), by);
     }
 
-    fn again(&mut self, live: &Live) {
-        let wait = LOOK_EVERY / u32::try_from(self.asked.len()).unwrap_or(1).max(1);
-        for (_, session) in &mut self.asked {
+    fn poll_forever(&mut self, live: &LiveNodes) {
+        let wait = POLL_INTERVAL / u32::try_from(self.nodes.len()).unwrap_or(1).max(1);
+        for (_, session) in &mut self.nodes {
             match session {
                 Some(open) => {
-                    if open.lives(wait) {
+                    if open.stays_connected(wait) {
                         continue;
                     }
                     *session = None;
                     // Treat all nodes as down until the remaining ones have been queried again.
-                    live.are(Vec::new(), Vec::new());
+                    live.set(Vec::new(), Vec::new());
                 }
                 None => std::thread::sleep(wait),
             }
         }
-        self.once(live);
+        self.poll(live);
     }
 }
 
 /// Selects nodes from the status of the node at `at`: only that node, or with `all` every node that is up.
-fn chosen<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = Node> + 's {
+fn select_nodes<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = Node> + 's {
     let living = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
     let is_own = |id: &str| id == status.node.id;
     let wanted = living.filter(move |node| all || is_own(&node.id));
@@ -322,48 +324,48 @@ fn chosen<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item 
 }
 
 /// Runs as Squid's `store_id_program` until Squid closes standard input.
-pub(super) fn store_id(wanted: Naming) -> anyhow::Result<()> {
-    let mut names = Names { node: wanted.node, session: None, silent_until: None, clock: Clock::system() };
-    serve(|asked, out| {
+pub(super) fn store_id(wanted: SquidStoreIdArgs) -> anyhow::Result<()> {
+    let mut names = StoreIdClient { node: wanted.node, session: None, silent_until: None, clock: Clock::system() };
+    serve(|request, out| {
         // A URL that is too long for the node to accept cannot be a package URL.
         let fits = |line: &Line<'_>| line.url.len() <= Url::LEN_MAX;
         let urls: Vec<&str> =
-            asked.iter().map(|line| line.borrowed().filter(fits).map_or("", |line| line.url)).collect();
-        let ids = names.of(&urls);
-        for (line, id) in asked.iter().zip(&ids) {
-            let reply = id.as_deref().map_or(Reply::Unchanged, Reply::StoreId);
+            request.iter().map(|line| line.borrowed().filter(fits).map_or("", |line| line.url)).collect();
+        let ids = names.store_ids(&urls);
+        for (line, id) in request.iter().zip(&ids) {
+            let reply = id.as_deref().map_or(HelperResponse::Unchanged, HelperResponse::StoreId);
             lines::write(out, line.channel(), reply);
         }
     })
 }
 
 /// Queries the node for the store IDs of URLs. After a failure, queries pause briefly and URLs are left unchanged.
-struct Names {
+struct StoreIdClient {
     node: String,
     session: Option<Session>,
     silent_until: Option<Timestamp>,
     clock: Clock,
 }
 
-impl Names {
-    fn of(&mut self, urls: &[&str]) -> Vec<Option<String>> {
+impl StoreIdClient {
+    fn store_ids(&mut self, urls: &[&str]) -> Vec<Option<String>> {
         let mut ids = Vec::with_capacity(urls.len());
         let mut query = String::new();
-        let mut asked = 0;
+        let mut request = 0;
         for url in urls {
             let url = encoded(url);
-            if asked > 0 && query.len() + url.len() >= BATCH_BYTES {
-                ids.extend(self.ask(&std::mem::take(&mut query), std::mem::take(&mut asked)));
+            if request > 0 && query.len() + url.len() >= BATCH_BYTES {
+                ids.extend(self.query(&std::mem::take(&mut query), std::mem::take(&mut request)));
             }
-            query.push(if asked == 0 { '?' } else { '&' });
+            query.push(if request == 0 { '?' } else { '&' });
             query.push_str(&url);
-            asked += 1;
+            request += 1;
         }
-        ids.extend(self.ask(&query, asked));
+        ids.extend(self.query(&query, request));
         ids
     }
 
-    fn ask(&mut self, query: &str, count: usize) -> Vec<Option<String>> {
+    fn query(&mut self, query: &str, count: usize) -> Vec<Option<String>> {
         let nothing = || vec![None; count];
         if count == 0 || self.silent_until.is_some_and(|then| self.clock.now() < then) {
             return nothing();
@@ -371,27 +373,27 @@ impl Names {
         let path = format!("/-/api/store-ids{query}");
         // The saved connection may have closed since its last use, so retry once on a new connection.
         let again = self.session.take().and_then(|mut session| Some((session.get(&path).ok()?, session)));
-        let asked = match again {
+        let request = match again {
             Some(answered) => Ok(answered),
-            None => Session::open(&self.node, PATIENCE).and_then(|mut it| Ok((it.get(&path)?, it))),
+            None => Session::open(&self.node, TIMEOUT).and_then(|mut it| Ok((it.get(&path)?, it))),
         };
-        let ids = asked.ok().and_then(|(answer, session)| {
-            let ids: Vec<Option<String>> = serde_json::from_value(answer).ok()?;
+        let ids = request.ok().and_then(|(response, session)| {
+            let ids: Vec<Option<String>> = serde_json::from_value(response).ok()?;
             self.session = Some(session);
             (ids.len() == count).then_some(ids)
         });
-        self.silent_until = ids.is_none().then(|| self.clock.now() + LOOK_EVERY);
+        self.silent_until = ids.is_none().then(|| self.clock.now() + POLL_INTERVAL);
         ids.unwrap_or_else(nothing)
     }
 }
 
 /// A request line from Squid, without its newline.
-struct Asked {
+struct HelperRequest {
     line: Vec<u8>,
     whole: bool,
 }
 
-impl Asked {
+impl HelperRequest {
     fn borrowed(&self) -> Option<Line<'_>> {
         Line::read(&self.line).filter(|_| self.whole)
     }
@@ -403,9 +405,9 @@ impl Asked {
 
 /// Writes one response line for each line on standard input, until end of file. Lines that arrive together are handled
 /// as one batch.
-fn serve(mut answer: impl FnMut(&[Asked], &mut Vec<u8>)) -> anyhow::Result<()> {
+fn serve(mut answer: impl FnMut(&[HelperRequest], &mut Vec<u8>)) -> anyhow::Result<()> {
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
-    let (mut buffer, mut splitter) = (vec![0; 64 * 1024], Splitter::default());
+    let (mut buffer, mut splitter) = (vec![0; 64 * 1024], LineSplitter::default());
     loop {
         let read = match input.read(&mut buffer) {
             Ok(0) => return Ok(()),
@@ -413,17 +415,17 @@ fn serve(mut answer: impl FnMut(&[Asked], &mut Vec<u8>)) -> anyhow::Result<()> {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error.into()),
         };
-        let mut asked = Vec::new();
+        let mut request = Vec::new();
         splitter.push(&buffer[..read], |cut| {
             let (line, whole) = match cut {
-                Cut::Whole(line) => (line, true),
-                Cut::TooLong(line) => (line, false),
+                SplitLine::Whole(line) => (line, true),
+                SplitLine::TooLong(line) => (line, false),
             };
-            asked.push(Asked { line: line.to_vec(), whole });
+            request.push(HelperRequest { line: line.to_vec(), whole });
         });
-        if !asked.is_empty() {
+        if !request.is_empty() {
             let mut out = Vec::new();
-            answer(&asked, &mut out);
+            answer(&request, &mut out);
             output.write_all(&out)?;
             output.flush()?;
         }

@@ -4,11 +4,14 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use super::screen::{bytes, duration, file_name, fitted, percent};
+use super::screen::{bytes, duration, file_name, percent, truncate};
 use crate::os::clock::Timestamp;
 use crate::server::setup;
-use crate::telemetry::history::Sums;
-use crate::telemetry::status::{Client, Download, Failure, Gone, Health, Kept, Member, Popular, Repo, Saving, Status};
+use crate::telemetry::history::TrafficTotals;
+use crate::telemetry::status::{
+    Client, Download, Failure, Health, Member, MissingNode, PersistentTotals, PopularPackage, Repo, ServerSavings,
+    Status,
+};
 
 /// The width of the label column.
 const NAME_WIDTH: usize = 12;
@@ -25,14 +28,14 @@ pub(super) fn screen(status: &Status, health: &Health, now: Timestamp, width: us
     let node = &status.node;
     let head = format!("{}  imirror {}  http://{}", node.name, node.version, node.address);
     let mut screen = Screen { text: format!("{head}  up {}\n\n", duration(now.since(node.started))), width };
-    trouble(&mut screen, status, health);
+    problems(&mut screen, status, health);
     let is_well = health.degraded.is_empty() && health.unreachable.is_empty();
     if is_well && status.site.history.total.requests == 0 {
         screen.row("next", "To set up a client, run this on it:");
         // Never truncate the setup command, because a partial command is useless.
         screen.text += &format!("    {}\n", setup::command(&node.address));
     }
-    for (name, text) in figures(status) {
+    for (name, text) in statistics(status) {
         screen.row(name, &text);
     }
     if status.site.nodes.len() > 1 {
@@ -61,8 +64,8 @@ pub(super) fn screen(status: &Status, health: &Health, now: Timestamp, width: us
 }
 
 /// Adds the node's problems, which come first in the output, followed by advice on how to fix them.
-fn trouble(screen: &mut Screen, status: &Status, health: &Health) {
-    let gone = |node: &Gone| format!("{} for {}", node.name, duration(Duration::from_secs(node.seconds)));
+fn problems(screen: &mut Screen, status: &Status, health: &Health) {
+    let gone = |node: &MissingNode| format!("{} for {}", node.name, duration(Duration::from_secs(node.seconds)));
     screen.list("DEGRADED", 4, &health.degraded, Clone::clone);
     screen.list("GONE", 2, &status.site.gone, gone);
     screen.list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
@@ -75,7 +78,7 @@ fn trouble(screen: &mut Screen, status: &Status, health: &Health) {
     }
     // Sites can share a network, so mention other sites only to a lone node, whose administrator may have forgotten to
     // join one.
-    if !status.has_others() {
+    if !status.has_peers() {
         for site in status.site.other_sites() {
             let (found, advice) = site.split_once(". ").unwrap_or((&site, ""));
             screen.row("other site", found);
@@ -86,7 +89,7 @@ fn trouble(screen: &mut Screen, status: &Status, health: &Health) {
 
 impl Screen {
     fn row(&mut self, name: &str, text: &str) {
-        let text = fitted(text, self.width.saturating_sub(NAME_WIDTH + 2));
+        let text = truncate(text, self.width.saturating_sub(NAME_WIDTH + 2));
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.text, "  {name:<NAME_WIDTH$}{text}");
     }
@@ -106,7 +109,7 @@ impl Screen {
     }
 }
 
-fn figures(status: &Status) -> Vec<(&'static str, String)> {
+fn statistics(status: &Status) -> Vec<(&'static str, String)> {
     let (cache, traffic, history) = (&status.cache, &status.traffic, &status.site.history);
     let filled = (cache.limit_bytes > 0).then(|| cache.bytes as f64 / cache.limit_bytes as f64);
     let objects = counted(cache.objects, "object");
@@ -164,23 +167,23 @@ fn figures(status: &Status) -> Vec<(&'static str, String)> {
             format!("{alive} of {} nodes up, {} cached, load {}", nodes.len(), bytes(stored), percent(Some(load)));
         rows.insert(0, ("site", text));
     }
-    let helper = &status.helper;
-    if helper.enabled || helper.wanted > 0 {
-        let left = helper
+    let prefetcher = &status.helper;
+    if prefetcher.enabled || prefetcher.wanted > 0 {
+        let left = prefetcher
             .seconds_left
             .map_or_else(String::new, |left| format!(", {} left", duration(Duration::from_secs(left))));
-        let (doing, present, wanted) = (&helper.doing, helper.present, helper.wanted);
+        let (doing, present, wanted) = (&prefetcher.doing, prefetcher.present, prefetcher.wanted);
         rows.push(("prefetch", format!("{doing}, {present} of {wanted} packages cached{left}")));
     }
     rows
 }
 
-fn saved(history: &Kept) -> String {
+fn saved(history: &PersistentTotals) -> String {
     let (today, total) = (&history.today, &history.total);
     format!("{} today{}, {} in total", bytes(today.bytes_saved), time(today), bytes(total.bytes_saved))
 }
 
-fn time(sums: &Sums) -> String {
+fn time(sums: &TrafficTotals) -> String {
     let time = sums.time_saved().filter(|time| time.as_secs() > 0);
     time.map_or_else(String::new, |time| format!(" ({} of download time)", duration(time)))
 }
@@ -190,7 +193,7 @@ fn counted(count: u64, one: &str) -> String {
 }
 
 fn member(node: &Member) -> String {
-    let (name, stored, load) = (fitted(&node.name, 14), bytes(node.bytes), percent(Some(node.load)));
+    let (name, stored, load) = (truncate(&node.name, 14), bytes(node.bytes), percent(Some(node.load)));
     format!("{name:<14} {:<8} {stored:>10}  load {load:<5} {}", node.state, node.address)
 }
 
@@ -205,7 +208,7 @@ fn download(download: &Download) -> String {
     format!("{done}, {rate}/s, {readers}, {host}  {}", file_name(&download.url))
 }
 
-fn popular(popular: &Popular) -> String {
+fn popular(popular: &PopularPackage) -> String {
     let copies = match popular.copies {
         // Zero means that the count is unknown, because the package has not been requested since the node started.
         0 => String::new(),
@@ -213,12 +216,12 @@ fn popular(popular: &Popular) -> String {
         copies => format!(", {copies} copies"),
     };
     let times = if popular.demand < 1.5 { "once".into() } else { format!("{:.0} times", popular.demand) };
-    format!("{:<34} requested {times}{copies}", fitted(&popular.name, 34))
+    format!("{:<34} requested {times}{copies}", truncate(&popular.name, 34))
 }
 
-fn saving(saving: &Saving) -> String {
+fn saving(saving: &ServerSavings) -> String {
     let saved = (saving.bytes > 0).then(|| saving.bytes_saved as f64 / saving.bytes as f64);
-    format!("{:<34} {:>10}, {} saved", fitted(&saving.name, 34), bytes(saving.bytes), percent(saved))
+    format!("{:<34} {:>10}, {} saved", truncate(&saving.name, 34), bytes(saving.bytes), percent(saved))
 }
 
 fn client(client: &Client, now: Timestamp) -> String {
@@ -227,7 +230,8 @@ fn client(client: &Client, now: Timestamp) -> String {
 }
 
 fn repository(repo: &Repo, now: Timestamp) -> String {
-    let age = repo.made().map_or_else(String::new, |made| format!(", published {} ago", duration(now.since(made))));
+    let age =
+        repo.published().map_or_else(String::new, |made| format!(", published {} ago", duration(now.since(made))));
     let known = match repo.roots.is_empty() {
         true => "no metadata yet".to_owned(),
         false if !repo.is_read() => format!("package index not read yet{age}"),

@@ -1,7 +1,7 @@
 use super::*;
 use crate::os::clock::Timestamp;
-use crate::server::program::Program;
-use crate::telemetry::status::{Said, StoredObject};
+use crate::server::binary::BinaryInfo;
+use crate::telemetry::status::{ListedChecksum, StoredObject};
 use std::time::Duration;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
@@ -136,8 +136,12 @@ fn valid_command_lines_parse_and_invalid_ones_exit_with_2() {
 
 #[test]
 fn flags_override_settings_and_are_reported_as_the_origin() {
-    let here =
-        Surroundings { variables: Default::default(), is_root: true, host: "lab1".into(), root: "/nonexistent".into() };
+    let here = ProcessEnvironment {
+        variables: Default::default(),
+        is_root: true,
+        host: "lab1".into(),
+        root: "/nonexistent".into(),
+    };
     let settings = parse("imirror config --cache-size 7GiB --set listen=[::]:1 --listen [::]:2").unwrap().settings;
     let loaded = load(&settings, &here).unwrap();
     let shown = |key: &str| loaded.shown.iter().find(|shown| shown.key == key).unwrap();
@@ -153,7 +157,7 @@ fn flags_override_settings_and_are_reported_as_the_origin() {
 #[test]
 fn errors_map_to_their_exit_codes() {
     let nowhere = Path::new("/nonexistent/control.sock");
-    let error = ask::<Status>(nowhere, "GET", "/-/api/status").unwrap_err();
+    let error = request::<Status>(nowhere, "GET", "/-/api/status").unwrap_err();
     assert_eq!(exit_code(&error), 3);
     let error = site_addresses(nowhere).unwrap_err();
     assert_eq!(exit_code(&error), 3);
@@ -165,13 +169,17 @@ fn errors_map_to_their_exit_codes() {
 #[test]
 fn json_flag_is_detected_and_errors_are_formatted_as_json() {
     let wants = |line: &str| wants_json(&Arguments::command().get_matches_from(line.split_whitespace()));
-    for verb in ["status", "lookup x", "site new", "prefetch list", "config", "config check", "squid-config", "doctor"]
+    for subcommand in
+        ["status", "lookup x", "site new", "prefetch list", "config", "config check", "squid-config", "doctor"]
     {
-        assert!(!wants(&format!("imirror {verb}")) && wants(&format!("imirror {verb} --json")), "{verb}");
+        assert!(
+            !wants(&format!("imirror {subcommand}")) && wants(&format!("imirror {subcommand} --json")),
+            "{subcommand}"
+        );
     }
     assert!(!wants("imirror run") && !wants("imirror join --socket json x"));
     let error = anyhow::anyhow!("no \"such\" host").context("cannot ask");
-    assert_eq!(in_json(&error).to_string(), r#"{"error":"cannot ask: no \"such\" host"}"#);
+    assert_eq!(error_json(&error).to_string(), r#"{"error":"cannot ask: no \"such\" host"}"#);
 }
 
 #[test]
@@ -179,8 +187,8 @@ fn client_config_validates_the_node_address() {
     let node = |node: &str| {
         let line = ["imirror", "client-config", "apt", "--node", node];
         match Arguments::try_parse_from(line).unwrap().verb {
-            Verb::ClientConfig { options, .. } => options.first_node(),
-            verb => panic!("{verb:?}"),
+            Command::ClientConfig { options, .. } => options.first_node(),
+            subcommand => panic!("{subcommand:?}"),
         }
     };
     assert_eq!(node("lab1").unwrap().as_deref(), Some("lab1:3142"));
@@ -214,13 +222,13 @@ a-longer-name  [2001:db8::7]:3142  draining  4711     12.0 GiB  25 %  0.4 ms  b1
 
 #[test]
 fn the_end_of_a_drain() {
-    let report = Drain { objects: 9, objects_total: 9, handed: 4, left: 0, finished: true };
+    let report = DrainProgress { objects: 9, objects_total: 9, handed: 4, left: 0, finished: true };
     assert_eq!(
-        screen::drained(&report),
+        screen::drain_result(&report),
         "4 handed over; all files are also cached on other nodes, so this node can be stopped now\n"
     );
-    insta::assert_snapshot!(screen::drained(&Drain { left: 2, ..report }), @"4 handed over; 2 could not be copied to another node and will be downloaded again on request");
-    insta::assert_snapshot!(screen::draining(&report), @"9 of 9 files, 4 handed over");
+    insta::assert_snapshot!(screen::drain_result(&DrainProgress { left: 2, ..report }), @"4 handed over; 2 could not be copied to another node and will be downloaded again on request");
+    insta::assert_snapshot!(screen::drain_progress(&report), @"9 of 9 files, 4 handed over");
 }
 
 #[test]
@@ -258,7 +266,7 @@ http://lab1/fedora/vim.rpm
         in_memory: true,
         digest: Some("sha256:00ff".into()),
     });
-    found.said = Some(Said {
+    found.said = Some(ListedChecksum {
         root: "http://example.org/fedora/repodata/repomd.xml".into(),
         generation: "current".into(),
         digest: Some("sha256:00ff".into()),
@@ -282,7 +290,7 @@ http://lab1/fedora/vim.rpm
 
 #[test]
 fn the_configuration_screen() {
-    let here = Surroundings {
+    let here = ProcessEnvironment {
         variables: [("IMIRROR_REPOS_SUSE_UPSTREAMS".to_owned(), "http://example.org/suse".to_owned())].into(),
         is_root: true,
         host: "lab1".into(),
@@ -352,14 +360,15 @@ upstreams = ["http://example.org/suse"] # environment IMIRROR_REPOS_SUSE_UPSTREA
 
 #[test]
 fn verify_results_sizes_and_durations_are_formatted() {
-    let good = Verify { objects: 3, objects_total: 3, bytes: 5 << 20, dropped: 0, finished: true, failed: false };
-    assert_eq!(screen::verify(&good), "3 objects, 5.0 MiB read: no damage found\n");
-    assert!(screen::verify(&Verify { dropped: 2, ..good }).contains("2 were damaged or missing"));
-    assert!(screen::verify(&Verify { failed: true, ..good }).contains("see the node's log"));
-    let half = Verify { objects: 1, dropped: 1, ..good };
-    assert_eq!(screen::verifying(&half), "1 of 3 objects, 5.0 MiB read, 1 damaged");
-    assert!(screen::checked(&[]).contains("No file was found"));
-    assert!(screen::checked(&["/a".into(), "/b".into()]).ends_with("valid: /a, /b\n"));
+    let good =
+        VerifyProgress { objects: 3, objects_total: 3, bytes: 5 << 20, dropped: 0, finished: true, failed: false };
+    assert_eq!(screen::verify_result(&good), "3 objects, 5.0 MiB read: no damage found\n");
+    assert!(screen::verify_result(&VerifyProgress { dropped: 2, ..good }).contains("2 were damaged or missing"));
+    assert!(screen::verify_result(&VerifyProgress { failed: true, ..good }).contains("see the node's log"));
+    let half = VerifyProgress { objects: 1, dropped: 1, ..good };
+    assert_eq!(screen::verify_progress(&half), "1 of 3 objects, 5.0 MiB read, 1 damaged");
+    assert!(screen::config_check_result(&[]).contains("No file was found"));
+    assert!(screen::config_check_result(&["/a".into(), "/b".into()]).ends_with("valid: /a, /b\n"));
     for (bytes, text) in
         [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (50 << 30, "50.0 GiB"), (u64::MAX, "16.0 EiB")]
     {
@@ -372,13 +381,18 @@ fn verify_results_sizes_and_durations_are_formatted() {
 
 #[test]
 fn the_site_screen() {
-    let here =
-        Surroundings { variables: Default::default(), is_root: true, host: "lab1".into(), root: "/nonexistent".into() };
+    let here = ProcessEnvironment {
+        variables: Default::default(),
+        is_root: true,
+        host: "lab1".into(),
+        root: "/nonexistent".into(),
+    };
     let token = ("--set".to_owned(), "site.token".to_owned(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72".to_owned());
     let loaded = |settings| config::load(&Overrides { settings, ..Overrides::default() }, &here).unwrap();
     insta::assert_snapshot!(site::screen(&site::show(loaded(vec![token])).unwrap()));
-    let program = Program { path: "/-/program/imirror-x86_64".into(), machine: "x86_64".into(), sha256: "00ff".into() };
-    let line = site::line("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
+    let program =
+        BinaryInfo { path: "/-/program/imirror-x86_64".into(), machine: "x86_64".into(), sha256: "00ff".into() };
+    let line = site::install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
     // Mask the digest in the snapshot, because it changes whenever the script does.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();
     insta::assert_snapshot!(line.replace(digest, "00ff"));
@@ -410,12 +424,17 @@ fn lookups_of_each_kind() {
         in_memory: false,
         digest: None,
     });
-    metadata.said = Some(Said { root: String::new(), generation: "superseded".into(), digest: None, verified: None });
+    metadata.said =
+        Some(ListedChecksum { root: String::new(), generation: "superseded".into(), digest: None, verified: None });
     let metadata = screen::lookup(&metadata, NOW);
     let mut package = found("package", "fetched from upstream");
     let digest = Some("sha256:00ff".into());
-    package.said =
-        Some(Said { root: "http://example.org/r".into(), generation: "earlier".into(), digest, verified: Some(false) });
+    package.said = Some(ListedChecksum {
+        root: "http://example.org/r".into(),
+        generation: "earlier".into(),
+        digest,
+        verified: Some(false),
+    });
     let package = screen::lookup(&package, NOW);
     insta::assert_snapshot!([other, metadata, package].join("\n"));
 }
@@ -430,10 +449,14 @@ fn what_people_do_wrong_is_explained() {
         "imirror client-config emerge",
         "imirror client-config apt --apply --undo",
     ];
-    let said: Vec<String> = lines.iter().map(|line| format!("$ {line}\n{}", usage(line))).collect();
-    insta::assert_snapshot!(said.join("\n"));
-    let here =
-        Surroundings { variables: Default::default(), is_root: true, host: "lab1".into(), root: "/nonexistent".into() };
+    let output: Vec<String> = lines.iter().map(|line| format!("$ {line}\n{}", usage(line))).collect();
+    insta::assert_snapshot!(output.join("\n"));
+    let here = ProcessEnvironment {
+        variables: Default::default(),
+        is_root: true,
+        host: "lab1".into(),
+        root: "/nonexistent".into(),
+    };
     let wrong = |flags: &str| {
         let error = load(&parse(&format!("imirror config {flags}")).unwrap().settings, &here).unwrap_err();
         assert_eq!(exit_code(&error), 2, "{flags}");
@@ -451,7 +474,7 @@ fn what_people_do_wrong_is_explained() {
 
 #[test]
 fn control_characters_in_output_are_replaced() {
-    assert_eq!(harmless("a\u{1b}[2Jb\r\n\u{9b}é\n"), "a\u{fffd}[2Jb\u{fffd}\n\u{fffd}é\n");
+    assert_eq!(sanitise("a\u{1b}[2Jb\r\n\u{9b}é\n"), "a\u{fffd}[2Jb\u{fffd}\n\u{fffd}é\n");
 }
 
 #[test]

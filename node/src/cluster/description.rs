@@ -2,8 +2,8 @@
 //! algorithms are their positions in `CLASSES` and `ALGORITHMS`, and must never change.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use imirror_protocol::transfer::{self, Description, FIELDS_MAX, Field};
-use imirror_protocol::wire::{Few, FewBytes};
+use imirror_protocol::transfer::{self, Description, HEADERS_MAX, HttpHeader};
+use imirror_protocol::wire::{BoundedBytes, BoundedVec};
 
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::family::Class;
@@ -23,7 +23,7 @@ const ALGORITHMS: [Algorithm; 7] = [
 
 /// An object's metadata, decoded from a peer's description.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Described {
+pub struct ObjectMetadata {
     pub url: Url,
     pub head: Head,
     pub class: Class,
@@ -31,32 +31,32 @@ pub struct Described {
 }
 
 /// Encodes an object's metadata for a peer. Returns `None` if the headers are too many or too long for the protocol.
-pub fn describe(url: &Url, head: &Head, class: Class, digest: Option<&Digest>) -> Option<Description> {
-    let fields: Option<Vec<_>> =
-        head.fields.iter().map(|(name, value)| Field::new(name.as_str().as_bytes(), value.as_bytes())).collect();
-    let fields = fields.filter(|fields| fields.len() <= FIELDS_MAX)?;
+pub fn encode(url: &Url, head: &Head, class: Class, digest: Option<&Digest>) -> Option<Description> {
+    let headers: Option<Vec<_>> =
+        head.headers.iter().map(|(name, value)| HttpHeader::new(name.as_str().as_bytes(), value.as_bytes())).collect();
+    let headers = headers.filter(|headers| headers.len() <= HEADERS_MAX)?;
     let digest = digest.map(|digest| transfer::Digest {
         algorithm: number(&ALGORITHMS, digest.algorithm()),
-        bytes: FewBytes::of(digest.bytes()),
+        bytes: BoundedBytes::of(digest.bytes()),
     });
     Some(Description {
         status: head.status.as_u16(),
-        fields: Few::of(fields),
+        headers: BoundedVec::of(headers),
         class: number(&CLASSES, class),
         digest,
-        name: FewBytes::of(url.as_str().as_bytes()),
+        name: BoundedBytes::of(url.as_str().as_bytes()),
     })
 }
 
 /// Decodes a peer's description of the object for `key`. Returns `None` if the description is invalid or belongs to
 /// another key. An unknown class becomes `Class::Other`, and a digest with an unknown algorithm is dropped.
-pub fn understand(key: &KeyHash, description: &Description) -> Option<Described> {
+pub fn decode(key: &KeyHash, description: &Description) -> Option<ObjectMetadata> {
     let url = Url::parse(std::str::from_utf8(&description.name).ok()?).ok()?;
-    let mut fields = HeaderMap::with_capacity(description.fields.len());
-    for field in description.fields.iter() {
-        fields.append(HeaderName::from_bytes(&field.name).ok()?, HeaderValue::from_bytes(&field.value).ok()?);
+    let mut headers = HeaderMap::with_capacity(description.headers.len());
+    for header in description.headers.iter() {
+        headers.append(HeaderName::from_bytes(&header.name).ok()?, HeaderValue::from_bytes(&header.value).ok()?);
     }
-    let head = Head { status: StatusCode::from_u16(description.status).ok()?, fields };
+    let head = Head { status: StatusCode::from_u16(description.status).ok()?, headers };
     let class = CLASSES.get(usize::from(description.class)).copied().unwrap_or(Class::Other);
     let digest = match &description.digest {
         None => None,
@@ -65,8 +65,8 @@ pub fn understand(key: &KeyHash, description: &Description) -> Option<Described>
             None => None,
         },
     };
-    let is_meant = url.key_hash() == *key || digest.as_ref().and_then(Digest::content_key) == Some(*key);
-    is_meant.then_some(Described { url, head, class, digest })
+    let is_selected = url.key_hash() == *key || digest.as_ref().and_then(Digest::content_key) == Some(*key);
+    is_selected.then_some(ObjectMetadata { url, head, class, digest })
 }
 
 fn number<T: PartialEq>(all: &[T], one: T) -> u8 {
@@ -83,63 +83,63 @@ mod tests {
     }
 
     fn understood(description: &Description) -> Option<(Head, Class, Option<Digest>)> {
-        let Described { url: told, head, class, digest } = understand(&url().key_hash(), description)?;
-        assert_eq!(told, url());
+        let ObjectMetadata { url: encoded, head, class, digest } = decode(&url().key_hash(), description)?;
+        assert_eq!(encoded, url());
         Some((head, class, digest))
     }
 
-    fn head(fields: &[(&str, &str)]) -> Head {
-        let fields = fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+    fn head(headers: &[(&str, &str)]) -> Head {
+        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
         Head {
             status: StatusCode::OK,
-            fields: HeaderMap::from_iter(fields.collect::<Vec<(HeaderName, HeaderValue)>>()),
+            headers: HeaderMap::from_iter(headers.collect::<Vec<(HeaderName, HeaderValue)>>()),
         }
     }
 
     #[test]
     fn description_round_trips() {
         let mut several = head(&[("etag", "\"1\""), ("content-type", "text/plain")]);
-        several.fields.append("link", "<a>".parse().unwrap());
-        several.fields.append("link", "<b>".parse().unwrap());
+        several.headers.append("link", "<a>".parse().unwrap());
+        several.headers.append("link", "<b>".parse().unwrap());
         for (number, class) in CLASSES.into_iter().enumerate() {
             for (width, algorithm) in ALGORITHMS.into_iter().enumerate() {
                 let digest = Digest::new(algorithm, &vec![9; algorithm.width()]).unwrap();
-                let told = describe(&url(), &several, class, Some(&digest)).unwrap();
+                let encoded = encode(&url(), &several, class, Some(&digest)).unwrap();
                 assert_eq!(
-                    (usize::from(told.class), told.digest.as_ref().map(|d| d.algorithm)),
+                    (usize::from(encoded.class), encoded.digest.as_ref().map(|d| d.algorithm)),
                     (number, Some(width as u8))
                 );
-                assert_eq!(understood(&told), Some((several.clone(), class, Some(digest))));
+                assert_eq!(understood(&encoded), Some((several.clone(), class, Some(digest))));
             }
         }
-        let told = describe(&url(), &several, Class::Package, None).unwrap();
-        assert_eq!(understood(&told), Some((several, Class::Package, None)));
+        let encoded = encode(&url(), &several, Class::Package, None).unwrap();
+        assert_eq!(understood(&encoded), Some((several, Class::Package, None)));
     }
 
     #[test]
     fn invalid_description_is_refused_and_unknown_codes_are_tolerated() {
-        let told = describe(&url(), &head(&[]), Class::Package, None).unwrap();
-        let of = |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: FewBytes::of(bytes) };
+        let encoded = encode(&url(), &head(&[]), Class::Package, None).unwrap();
+        let of = |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: BoundedBytes::of(bytes) };
         let wrong = [
-            Description { status: 99, ..told.clone() },
-            Description { name: FewBytes::of(b"http://example.org/b.rpm"), ..told.clone() },
-            Description { name: FewBytes::of(b"nonsense"), ..told.clone() },
-            Description { fields: Few::of(Field::new(b"no name", b"")), ..told.clone() },
-            Description { fields: Few::of(Field::new(b"name", b"two\r\nlines")), ..told.clone() },
-            Description { digest: Some(of(2, &[1; 31])), ..told.clone() },
+            Description { status: 99, ..encoded.clone() },
+            Description { name: BoundedBytes::of(b"http://example.org/b.rpm"), ..encoded.clone() },
+            Description { name: BoundedBytes::of(b"nonsense"), ..encoded.clone() },
+            Description { headers: BoundedVec::of(HttpHeader::new(b"no name", b"")), ..encoded.clone() },
+            Description { headers: BoundedVec::of(HttpHeader::new(b"name", b"two\r\nlines")), ..encoded.clone() },
+            Description { digest: Some(of(2, &[1; 31])), ..encoded.clone() },
         ];
         assert!(wrong.iter().all(|wrong| understood(wrong).is_none()));
-        let later = Description { class: 200, digest: Some(of(200, &[1; 3])), ..told };
+        let later = Description { class: 200, digest: Some(of(200, &[1; 3])), ..encoded };
         assert_eq!(understood(&later), Some((head(&[]), Class::Other, None)));
     }
 
     #[test]
     fn oversized_headers_cannot_be_described() {
-        let long = "x".repeat(transfer::FIELD_VALUE_MAX + 1);
-        assert!(describe(&url(), &head(&[("a", &long)]), Class::Package, None).is_none());
-        let names: Vec<_> = (0..=FIELDS_MAX).map(|i| format!("x-{i}")).collect();
+        let long = "x".repeat(transfer::HEADER_VALUE_MAX + 1);
+        assert!(encode(&url(), &head(&[("a", &long)]), Class::Package, None).is_none());
+        let names: Vec<_> = (0..=HEADERS_MAX).map(|i| format!("x-{i}")).collect();
         let many: Vec<_> = names.iter().map(|name| (name.as_str(), "")).collect();
-        assert!(describe(&url(), &head(&many), Class::Package, None).is_none());
-        assert!(describe(&url(), &head(&many[1..]), Class::Package, None).is_some());
+        assert!(encode(&url(), &head(&many), Class::Package, None).is_none());
+        assert!(encode(&url(), &head(&many[1..]), Class::Package, None).is_some());
     }
 }

@@ -12,7 +12,7 @@ use quinn::{
 };
 
 use super::identity::Identity;
-use super::noise::{Ids, Noise, Quiet};
+use super::packet_filter::{ConnectionIds, FilteredSocket, PacketFilter};
 use crate::os::net;
 
 /// The maximum number of concurrent request streams per peer. Each permitted stream costs memory even while it is
@@ -45,7 +45,7 @@ const INCOMING_MAX: usize = 256;
 /// # Errors
 ///
 /// Fails if the port is in use or UDP is not available.
-pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<Noise>) -> anyhow::Result<Endpoint> {
+pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>) -> anyhow::Result<Endpoint> {
     let (socket, buffer) = net::bind_udp(address, SOCKET_BUFFER).with_context(|| {
         format!(
             "cannot use UDP at {address}. Check whether another program is using the port; nodes communicate \
@@ -67,11 +67,11 @@ pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<Noise>) -> any
     client.transport_config(transport);
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(PACKET_MAX)?;
-    let ids = Ids::of(identity);
+    let ids = ConnectionIds::of(identity);
     // Keep the QUIC bit fixed (RFC 9287), because it helps to recognise packets that are not QUIC.
     config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
-    let socket = Arc::new(Quiet { socket, ids, noise: noise.clone() });
+    let socket = Arc::new(FilteredSocket { socket, ids, noise: noise.clone() });
     let mut endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(TokioRuntime))?;
     endpoint.set_default_client_config(client);
     Ok(endpoint)

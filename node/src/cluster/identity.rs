@@ -32,7 +32,7 @@ const ALPN: &[u8] = b"imirror/1";
 
 /// The fixed time, since the Unix epoch, at which certificates are validated. Membership must not depend on the clock:
 /// a machine that boots in 1970 still has to accept the certificates of earlier versions, which are valid from 2020.
-const PRESENT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+const FIXED_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The maximum number of bytes read from the key file. A key takes about 80 bytes.
 const KEY_FILE_MAX: u64 = 4096;
@@ -92,7 +92,7 @@ impl Identity {
         roots.add(Authority::of(token)?.certificate)?;
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut client = ClientConfig::builder_with_details(provider.clone(), Arc::new(Timeless))
+        let mut client = ClientConfig::builder_with_details(provider.clone(), Arc::new(FixedTimeProvider))
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(roots.clone())
             .with_client_auth_cert(chain.clone(), secret())?;
@@ -100,7 +100,7 @@ impl Identity {
         // Session tickets would be extra state and bring no measurable benefit.
         client.resumption = rustls::client::Resumption::disabled();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build()?;
-        let mut server = ServerConfig::builder_with_details(provider, Arc::new(Timeless))
+        let mut server = ServerConfig::builder_with_details(provider, Arc::new(FixedTimeProvider))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, secret())?;
@@ -112,13 +112,13 @@ impl Identity {
     }
 }
 
-/// A time provider that always returns [`PRESENT`].
+/// A time provider that always returns [`FIXED_TIME`].
 #[derive(Debug)]
-struct Timeless;
+struct FixedTimeProvider;
 
-impl TimeProvider for Timeless {
+impl TimeProvider for FixedTimeProvider {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(PRESENT))
+        Some(UnixTime::since_unix_epoch(FIXED_TIME))
     }
 }
 
@@ -193,13 +193,13 @@ pub fn token_file(state_dir: &Path) -> PathBuf {
 /// # Errors
 ///
 /// Fails if a token exists and `replace` is not set, or if the file cannot be written.
-pub fn keep_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Result<()> {
+pub fn save_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Result<()> {
     let path = token_file(state_dir);
     if !replace && path.exists() {
         bail!("{} already contains a site token. Add --force to leave that site", path.display());
     }
     std::fs::create_dir_all(state_dir).with_context(|| format!("cannot create {}", state_dir.display()))?;
-    write_private(&path, format!("{}\n", token.spelled()).as_bytes())
+    write_private(&path, format!("{}\n", token.to_text()).as_bytes())
         .with_context(|| format!("cannot save the token in {}", path.display()))
 }
 
@@ -210,14 +210,14 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let _ = std::fs::remove_file(&new);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(bytes)?;
-    let folder = File::open(path.parent().unwrap_or(Path::new(".")))?;
-    let (theirs, ours) = (folder.metadata()?, file.metadata()?);
+    let dir = File::open(path.parent().unwrap_or(Path::new(".")))?;
+    let (theirs, ours) = (dir.metadata()?, file.metadata()?);
     if rustix::process::geteuid().is_root() && theirs.uid() != ours.uid() {
         fchown(&file, Some(theirs.uid()), Some(theirs.gid()))?;
     }
     file.sync_all()?;
     std::fs::rename(&new, path)?;
-    folder.sync_all()
+    dir.sync_all()
 }
 
 fn read_private(path: &Path) -> io::Result<Vec<u8>> {
@@ -388,27 +388,27 @@ mod tests {
 
     #[test]
     fn a_node_keeps_its_key_and_refuses_a_damaged_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = Identity::load(folder.path(), &token(1)).unwrap();
-        assert_eq!(Identity::load(folder.path(), &token(1)).unwrap().node, first.node);
-        let path = folder.path().join("node.key");
+        let dir = tempfile::tempdir().unwrap();
+        let first = Identity::load(dir.path(), &token(1)).unwrap();
+        assert_eq!(Identity::load(dir.path(), &token(1)).unwrap().node, first.node);
+        let path = dir.path().join("node.key");
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&path, b"nonsense").unwrap();
-        let error = Identity::load(folder.path(), &token(1)).err().unwrap().to_string();
+        let error = Identity::load(dir.path(), &token(1)).err().unwrap().to_string();
         assert!(error.contains("node.key") && error.contains("Remove the file"), "{error}");
     }
 
     #[test]
     fn existing_token_is_replaced_only_on_request() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let (first, second) = (new_token().unwrap(), new_token().unwrap());
         assert_ne!(first, second);
-        keep_token(folder.path(), &first, false).unwrap();
-        assert!(keep_token(folder.path(), &second, false).is_err());
-        let kept = || Token::parse(&std::fs::read_to_string(token_file(folder.path())).unwrap()).unwrap();
+        save_token(dir.path(), &first, false).unwrap();
+        assert!(save_token(dir.path(), &second, false).is_err());
+        let kept = || Token::parse(&std::fs::read_to_string(token_file(dir.path())).unwrap()).unwrap();
         assert_eq!(kept(), first);
-        keep_token(folder.path(), &second, true).unwrap();
+        save_token(dir.path(), &second, true).unwrap();
         assert_eq!(kept(), second);
-        assert_eq!(std::fs::metadata(token_file(folder.path())).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::metadata(token_file(dir.path())).unwrap().permissions().mode() & 0o777, 0o600);
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use imirror_protocol::message::{Lane, Message};
-use imirror_protocol::{ConnectionId, NodeId, Why};
+use imirror_protocol::{ConnectionId, NodeId, PeerFault};
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendDatagramError, SendStream, VarInt};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
@@ -33,10 +33,10 @@ const REQUEST: u8 = 2;
 const REPORT: u8 = 3;
 
 /// Timeout for the handshake, from the first packet to the arrival of the peer's control stream.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for opening a request stream, and for the first byte of an incoming one.
-const FIRST_BYTE: Duration = Duration::from_secs(2);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An unused connection is closed after one to two times this interval.
 const LINGER: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ pub(super) struct Link {
 type InUse = Arc<()>;
 
 /// A connection that has just completed its handshake.
-pub(super) struct Newcomer {
+pub(super) struct NewConnection {
     pub(super) peer: NodeId,
     connection: Connection,
     control: (SendStream, RecvStream),
@@ -91,9 +91,9 @@ pub(super) enum Event {
 /// # Errors
 ///
 /// Fails if no node of this site responds.
-pub(super) async fn dial(endpoint: &Endpoint, address: SocketAddr) -> anyhow::Result<Newcomer> {
+pub(super) async fn dial(endpoint: &Endpoint, address: SocketAddr) -> anyhow::Result<NewConnection> {
     let connecting = endpoint.connect(address, SERVER_NAME)?;
-    timeout(HANDSHAKE, async { greet(connecting.await?).await }).await?
+    timeout(HANDSHAKE_TIMEOUT, async { open_control_stream(connecting.await?).await }).await?
 }
 
 /// Completes the handshake of an incoming connection.
@@ -101,13 +101,13 @@ pub(super) async fn dial(endpoint: &Endpoint, address: SocketAddr) -> anyhow::Re
 /// # Errors
 ///
 /// Fails if the peer does not belong to this site or does not complete the handshake in time.
-pub(super) async fn welcome(incoming: quinn::Incoming) -> anyhow::Result<Newcomer> {
-    timeout(HANDSHAKE, async { greet(incoming.accept()?.await?).await }).await?
+pub(super) async fn accept(incoming: quinn::Incoming) -> anyhow::Result<NewConnection> {
+    timeout(HANDSHAKE_TIMEOUT, async { open_control_stream(incoming.accept()?.await?).await }).await?
 }
 
 /// Returns whether a connection failed because the two certificates belong to different sites. The side that detects
 /// the mismatch sends a TLS alert, which QUIC maps to a range of error codes (RFC 9001, section 4.8).
-pub(super) fn is_of_another_site(error: &anyhow::Error) -> bool {
+pub(super) fn is_site_mismatch(error: &anyhow::Error) -> bool {
     const ALERTS: std::ops::Range<u64> = 0x100..0x200;
     let code = match error.chain().find_map(|cause| cause.downcast_ref::<ConnectionError>()) {
         Some(ConnectionError::TransportError(error)) => error.code,
@@ -117,7 +117,7 @@ pub(super) fn is_of_another_site(error: &anyhow::Error) -> bool {
     ALERTS.contains(&u64::from(code))
 }
 
-async fn greet(connection: Connection) -> anyhow::Result<Newcomer> {
+async fn open_control_stream(connection: Connection) -> anyhow::Result<NewConnection> {
     let certificates = connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
     let peer = certificates.and_then(|chain| node_of(chain.first()?));
     let peer = peer.ok_or_else(|| anyhow::anyhow!("the peer presented no certificate"))?;
@@ -126,10 +126,10 @@ async fn greet(connection: Connection) -> anyhow::Result<Newcomer> {
     send.write_all(&[CONTROL]).await?;
     let mut receive = connection.accept_uni().await?;
     anyhow::ensure!(receive.read_u8().await? == CONTROL, "the peer's first stream is not a control stream");
-    Ok(Newcomer { peer, connection, control: (send, receive) })
+    Ok(NewConnection { peer, connection, control: (send, receive) })
 }
 
-impl Newcomer {
+impl NewConnection {
     /// Returns the link and the future that runs it. The caller must poll the future, which completes when the
     /// connection has closed. `tell` receives the peer's events in order.
     pub(super) fn link(self, id: ConnectionId, tell: impl Fn(Event) + Sync) -> (Link, impl Future<Output = ()>) {
@@ -141,10 +141,10 @@ impl Newcomer {
         let work = async move {
             tokio::select! {
                 () = write(send, waiting) => {}
-                () = unused(&users) => {}
+                () = wait_until_unused(&users) => {}
                 () = read(receive, &tell) => {}
                 _ = datagrams(&connection, &tell) => {}
-                _ = requests(&connection, &users, &tell) => {}
+                _ = accept_requests(&connection, &users, &tell) => {}
                 _ = connection.closed() => {}
             }
             // The connection is useless once any of these futures has ended.
@@ -174,12 +174,12 @@ impl Link {
     }
 
     /// Closes a connection whose network path no longer exists.
-    pub(super) fn give_up(&self) {
+    pub(super) fn abandon(&self) {
         self.connection.close(VarInt::from_u32(0), b"");
     }
 
     /// Closes the connection and sends the reason to the peer.
-    pub(super) fn close(&self, why: Why) {
+    pub(super) fn close(&self, why: PeerFault) {
         self.connection.close(VarInt::from_u32(2), why.to_string().as_bytes());
     }
 
@@ -199,7 +199,7 @@ impl Link {
     ///
     /// Fails if the connection has closed or has too many requests in progress.
     pub(super) async fn open(&self, request: Request) -> io::Result<PeerStream> {
-        let (mut send, receive) = timeout(FIRST_BYTE, self.connection.open_bi()).await??;
+        let (mut send, receive) = timeout(FIRST_BYTE_TIMEOUT, self.connection.open_bi()).await??;
         let kind = match request {
             Request::Object => REQUEST,
             Request::Report => REPORT,
@@ -252,7 +252,7 @@ async fn datagrams(connection: &Connection, tell: &impl Fn(Event)) -> Option<()>
 }
 
 /// Completes when only the caller has held the connection for [`LINGER`].
-async fn unused(in_use: &InUse) {
+async fn wait_until_unused(in_use: &InUse) {
     let mut idle = false;
     while !idle || Arc::strong_count(in_use) > 1 {
         idle = Arc::strong_count(in_use) == 1;
@@ -261,7 +261,7 @@ async fn unused(in_use: &InUse) {
 }
 
 /// Accepts the peer's streams. Request streams are passed to `tell`; this version has no use for other streams.
-async fn requests(connection: &Connection, in_use: &InUse, tell: &impl Fn(Event)) -> Option<()> {
+async fn accept_requests(connection: &Connection, in_use: &InUse, tell: &impl Fn(Event)) -> Option<()> {
     loop {
         tokio::select! {
             opened = connection.accept_bi() => {
@@ -285,7 +285,7 @@ pub struct PeerStream {
 impl PeerStream {
     /// Reads the request kind from the first byte. Returns `None` for an unknown kind, an error or a timeout.
     pub(super) async fn request(&mut self) -> Option<Request> {
-        match timeout(FIRST_BYTE, self.receive.read_u8()).await {
+        match timeout(FIRST_BYTE_TIMEOUT, self.receive.read_u8()).await {
             Ok(Ok(REQUEST)) => Some(Request::Object),
             Ok(Ok(REPORT)) => Some(Request::Report),
             _ => None,

@@ -9,7 +9,7 @@ pub mod discovery;
 pub mod endpoint;
 pub mod identity;
 pub mod links;
-mod noise;
+mod packet_filter;
 pub mod site;
 pub mod source;
 pub mod transfer;

@@ -1,15 +1,15 @@
 //! The interface through which the rest of the node uses the site. `imirror_protocol::Cluster` makes the decisions, and
 //! `driver.rs` runs it under a single, briefly held lock.
 
-mod claims;
-mod complaints;
+mod backoff;
 mod connections;
 mod demand;
 mod driver;
-mod forgetting;
 mod host;
-mod left_alone;
+mod leases;
+mod purge;
 mod reports;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,25 +23,25 @@ use parking_lot::{Mutex, MutexGuard};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
-use super::discovery::{Announcement, Discovery, Neighbour, Wanted, own_addresses};
+use super::discovery::{Announcement, Discovery, DiscoveryOptions, Neighbour, own_addresses};
 use super::endpoint;
 use super::identity::Identity;
 use super::links::{Link, PeerStream, Request};
-use super::noise::Noise;
+use super::packet_filter::PacketFilter;
 use crate::content::KeyHash;
 use crate::os::clock::Clock;
 use crate::os::{entropy, tasks};
 use crate::telemetry::metrics::SiteCounts;
 
-use claims::Known;
-use complaints::Complaint;
 use connections::HANDSHAKES_MAX;
-use driver::Errand;
+use driver::BackgroundJob;
+use leases::RevalidationResult;
+use warnings::PeerWarning;
 
-pub use claims::{Asking, Claimed, Confirmation, Grant};
 pub use demand::{Popular, Tally};
-pub use forgetting::{Forgotten, Order};
 pub use host::{Host, Load};
+pub use leases::{DownloadLease, FreshnessOutcome, LeaseOutcome, RevalidationLease};
+pub use purge::{PurgeOrder, PurgeResult};
 
 /// A node's settings for the site.
 #[derive(Debug, Clone)]
@@ -80,16 +80,16 @@ struct Inner {
     requests: Mutex<Vec<Arc<Tally>>>,
     /// The most recently requested object for each package name. Lock this before `state`.
     latest: Mutex<BTreeMap<Arc<str>, Key>>,
-    errands: mpsc::UnboundedSender<Errand>,
-    /// The receiving end of `errands`, until `start` takes it.
-    waiting_errands: Mutex<Option<mpsc::UnboundedReceiver<Errand>>>,
+    jobs: mpsc::UnboundedSender<BackgroundJob>,
+    /// The receiving end of `jobs`, until `start` takes it.
+    waiting_errands: Mutex<Option<mpsc::UnboundedReceiver<BackgroundJob>>>,
     connections: AtomicU64,
     handshakes: Arc<Semaphore>,
     /// The address at which each member was last connected. Lock this before `state`.
     met: Mutex<BTreeMap<NodeId, SocketAddr>>,
-    complaints: Mutex<BTreeMap<Complaint, tokio::time::Instant>>,
+    warnings: Mutex<BTreeMap<PeerWarning, tokio::time::Instant>>,
     counters: Counters,
-    noise: Arc<Noise>,
+    packet_filter: Arc<PacketFilter>,
     alone: AtomicBool,
     changes: watch::Sender<u64>,
     host: OnceLock<Arc<dyn Host>>,
@@ -98,10 +98,10 @@ struct Inner {
 struct State {
     cluster: Cluster,
     links: BTreeMap<NodeId, Vec<Link>>,
-    claims: BTreeMap<Key, Vec<oneshot::Sender<Option<NodeId>>>>,
-    confirmations: BTreeMap<Key, Vec<oneshot::Sender<Option<Known>>>>,
+    lease_requests: BTreeMap<Key, Vec<oneshot::Sender<Option<NodeId>>>>,
+    freshness_queries: BTreeMap<Key, Vec<oneshot::Sender<Option<RevalidationResult>>>>,
     offers: BTreeMap<Key, oneshot::Sender<Option<NodeId>>>,
-    orders: BTreeMap<u64, oneshot::Sender<Forgotten>>,
+    orders: BTreeMap<u64, oneshot::Sender<PurgeResult>>,
     /// The nodes that announced their shutdown and have not returned.
     left: BTreeSet<NodeId>,
     planned: Option<Instant>,
@@ -131,7 +131,7 @@ impl Site {
     }
 
     /// Returns a standalone node that never has peers, for tests and benchmarks.
-    pub fn alone() -> Self {
+    pub fn standalone() -> Self {
         let node = NodeId(entropy::random_bytes());
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let cluster = Cluster::new(Config::default(), node, Incarnation(1), 0, Instant::default());
@@ -139,14 +139,14 @@ impl Site {
         Self::new(Announcement { name, node, site, listen, client_port: None }, None, Arc::default(), cluster)
     }
 
-    fn new(announcement: Announcement, endpoint: Option<Endpoint>, noise: Arc<Noise>, cluster: Cluster) -> Self {
-        let (errands, waiting_errands) = mpsc::unbounded_channel();
+    fn new(announcement: Announcement, endpoint: Option<Endpoint>, noise: Arc<PacketFilter>, cluster: Cluster) -> Self {
+        let (jobs, waiting_errands) = mpsc::unbounded_channel();
         let state = State {
             planned: cluster.poll_deadline(),
             cluster,
             links: BTreeMap::new(),
-            claims: BTreeMap::new(),
-            confirmations: BTreeMap::new(),
+            lease_requests: BTreeMap::new(),
+            freshness_queries: BTreeMap::new(),
             offers: BTreeMap::new(),
             orders: BTreeMap::new(),
             left: BTreeSet::new(),
@@ -161,14 +161,14 @@ impl Site {
             sooner: Notify::new(),
             requests: Mutex::default(),
             latest: Mutex::default(),
-            errands,
+            jobs,
             waiting_errands: Mutex::new(Some(waiting_errands)),
             connections: AtomicU64::new(0),
             handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
             met: Mutex::default(),
-            complaints: Mutex::default(),
+            warnings: Mutex::default(),
             counters: Counters::default(),
-            noise,
+            packet_filter: noise,
             alone: AtomicBool::new(true),
             changes: watch::Sender::new(0),
             host: OnceLock::new(),
@@ -176,14 +176,14 @@ impl Site {
     }
 
     /// Starts the driver and discovery, and begins to accept connections from peers.
-    pub fn start(&self, host: Arc<dyn Host>, wanted: Wanted) {
-        let errands = self.0.waiting_errands.lock().take();
-        let Some(errands) = errands else { return };
+    pub fn start(&self, host: Arc<dyn Host>, wanted: DiscoveryOptions) {
+        let jobs = self.0.waiting_errands.lock().take();
+        let Some(jobs) = jobs else { return };
         let _ = self.0.host.set(host.clone());
-        tasks::spawn("site", self.clone().drive(errands, host.clone()));
+        tasks::spawn("site", self.clone().drive(jobs, host.clone()));
         if let Some(endpoint) = self.0.endpoint.clone() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), wanted);
-            tasks::spawn("look around", self.clone().look_around(host, discovery.addresses(), candidates));
+            tasks::spawn("look around", self.clone().poll_environment(host, discovery.addresses(), candidates));
             *self.0.discovery() = Some(discovery);
             tasks::spawn("peers", self.clone().accept(endpoint));
         }
@@ -200,7 +200,7 @@ impl Site {
     }
 
     /// Returns whether another member of the site has this name.
-    pub fn has_other_named(&self, name: &str) -> bool {
+    pub fn has_peer_named(&self, name: &str) -> bool {
         self.status().members.iter().any(|member| member.name == name)
     }
 
@@ -208,7 +208,7 @@ impl Site {
         let Counters { handshakes_refused, frames_received, frames_sent, misbehaved } = &self.0.counters;
         let [handshakes_refused, frames_received, frames_sent, misbehaved] =
             [handshakes_refused, frames_received, frames_sent, misbehaved].map(|count| count.load(Ordering::Relaxed));
-        let noise = self.0.noise.packets();
+        let noise = self.0.packet_filter.packets();
         SiteCounts { handshakes_refused, frames_received, frames_sent, misbehaved, noise }
     }
 
@@ -239,7 +239,7 @@ impl Site {
 
     /// Returns a node's display name, or its ID if it has not sent a name.
     pub fn name_of(&self, node: NodeId) -> String {
-        self.0.state().cluster.name_of(node).map_or_else(|| node.to_string(), plain)
+        self.0.state().cluster.name_of(node).map_or_else(|| node.to_string(), sanitise_name)
     }
 
     /// Returns the nodes for a mirror list served to a client. See [`Cluster::nodes_by_load`].
@@ -247,9 +247,9 @@ impl Site {
         self.0.state().cluster.nodes_by_load(client)
     }
 
-    /// Returns the nodes for a client that is being set up. See [`Cluster::nodes_for_new`].
-    pub fn nodes_for_new(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
-        self.0.state().cluster.nodes_for_new(client)
+    /// Returns the nodes for a client that is being set up. See [`Cluster::nodes_for_new_client`].
+    pub fn nodes_for_new_client(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
+        self.0.state().cluster.nodes_for_new_client(client)
     }
 
     /// Returns whether this node has no peers, in which case queries to the site can be skipped.
@@ -279,22 +279,22 @@ impl Site {
         link.ok_or(std::io::ErrorKind::NotConnected)?.open(request).await
     }
 
-    /// Records the start of an object request to `peer`. Call [`Self::answered`] when the request ends.
-    pub fn asked(&self, peer: NodeId) {
-        self.0.feed(Input::Asked(peer));
+    /// Records the start of an object request to `peer`. Call [`Self::request_finished`] when the request ends.
+    pub fn request_started(&self, peer: NodeId) {
+        self.0.feed(Input::RequestStarted(peer));
     }
 
-    pub fn answered(&self, peer: NodeId, outcome: Outcome) {
-        self.0.feed(Input::Answered { peer, outcome });
+    pub fn request_finished(&self, peer: NodeId, outcome: Outcome) {
+        self.0.feed(Input::RequestFinished { peer, outcome });
     }
 
     /// Returns whether this node is the coordinator for `key`.
-    pub fn is_home_of(&self, key: &KeyHash) -> bool {
-        self.0.state().cluster.home_of(of(key)) == self.0.own
+    pub fn is_coordinator_for(&self, key: &KeyHash) -> bool {
+        self.0.state().cluster.coordinator_for(of(key)) == self.0.own
     }
 
     /// Reports that `key` was added to or removed from the cache.
-    pub fn holds(&self, key: &KeyHash, stored: bool) {
+    pub fn set_cached(&self, key: &KeyHash, stored: bool) {
         self.0.feed(if stored { Input::Stored(of(key)) } else { Input::Removed(of(key)) });
     }
 
@@ -321,8 +321,8 @@ impl Site {
     /// Offers `key` to the other nodes during a drain, and returns the node that took it. Returns `None` if no node can
     /// take it or other copies already exist. At most 64 offers can be open at once.
     pub async fn offer(&self, key: &KeyHash) -> Option<NodeId> {
-        let (answer, answered) = oneshot::channel();
-        self.0.state().offers.insert(of(key), answer);
+        let (response, answered) = oneshot::channel();
+        self.0.state().offers.insert(of(key), response);
         self.0.feed(Input::Offer(of(key)));
         answered.await.ok().flatten()
     }
@@ -368,7 +368,7 @@ impl std::fmt::Debug for Site {
 }
 
 /// Replaces the characters in a node name that are not safe in HTTP headers and logs.
-pub(super) fn plain(name: &str) -> String {
+pub(super) fn sanitise_name(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     name.chars().map(|c| if is_plain(c) { c } else { '_' }).collect()
 }

@@ -5,14 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use imirror_protocol::transfer::{Finished, Growing, Span, Want};
+use imirror_protocol::transfer::{FinishedObject, GrowingObject, Span, Want};
 use imirror_protocol::{Key, NodeId, Outcome};
 use tokio::time::{Instant, timeout};
 
-use super::description::{Described, understand};
+use super::description::{ObjectMetadata, decode};
 use super::links::PeerStream;
 use super::site::Site;
-use super::transfer::{self, Following, Incoming, Known, Question, Reply, TransferPatience, Trouble, What};
+use super::transfer::{
+    self, FinishedTransfer, GrowingTransfer, KnownContent, ObjectRequest, PeerResponse, TransferError,
+    TransferErrorKind, TransferTimeouts,
+};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::rate::Limiter;
@@ -24,12 +27,12 @@ const WAITING_MAX: Duration = Duration::from_secs(30);
 /// A peer that sends nothing for this long is abandoned, because clients notice pauses of less than a second. The
 /// timeout cannot be much shorter: on a congested link, QUIC needs a few hundred milliseconds to recover from each tail
 /// loss.
-const STALL: Duration = Duration::from_millis(900);
+const STALL_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The metadata in a peer's response to an object request.
 #[derive(Debug)]
 pub struct Offer {
-    pub described: Described,
+    pub described: ObjectMetadata,
     pub total: Option<u64>,
     /// The object's content hash. It is not known while the peer is still downloading the object.
     pub object: Option<ObjectId>,
@@ -40,10 +43,10 @@ pub struct Offer {
 /// A stream of an object's bytes, or a range of them, from a peer.
 #[derive(Debug)]
 pub struct PeerSource {
-    call: Call,
+    call: PeerCall,
     /// The peer's display name.
     name: String,
-    sending: Sending,
+    sending: PeerTransfer,
     /// The offset of the next byte.
     at: u64,
     end: u64,
@@ -52,37 +55,37 @@ pub struct PeerSource {
 }
 
 #[derive(Debug)]
-enum Sending {
-    Finished(Incoming<PeerStream>),
-    Growing(Following<PeerStream>),
+enum PeerTransfer {
+    Finished(FinishedTransfer<PeerStream>),
+    Growing(GrowingTransfer<PeerStream>),
 }
 
 /// One request to a peer. Dropping it reports the outcome to the site.
 #[derive(Debug)]
-struct Call {
+struct PeerCall {
     site: Site,
     peer: NodeId,
-    asked_at: Instant,
+    requested_at: Instant,
     outcome: Option<Outcome>,
 }
 
-impl Call {
+impl PeerCall {
     fn begin(site: &Site, peer: NodeId) -> Self {
-        site.asked(peer);
-        Self { site: site.clone(), peer, asked_at: Instant::now(), outcome: None }
+        site.request_started(peer);
+        Self { site: site.clone(), peer, requested_at: Instant::now(), outcome: None }
     }
 
     fn served(&mut self) {
-        self.outcome.get_or_insert(Outcome::Served(self.asked_at.elapsed()));
+        self.outcome.get_or_insert(Outcome::Served(self.requested_at.elapsed()));
     }
 
-    fn failed(&mut self, trouble: &Trouble) {
-        self.outcome = Some(trouble.outcome());
+    fn failed(&mut self, failure: &TransferError) {
+        self.outcome = Some(failure.outcome());
     }
 
     /// Passes `offer` through. `None` means that the peer's description was invalid, which is recorded against the
     /// peer.
-    fn sensible(&mut self, offer: Option<Offer>) -> Option<Offer> {
+    fn check_offer(&mut self, offer: Option<Offer>) -> Option<Offer> {
         if offer.is_none() {
             self.outcome = Some(Outcome::Wrong);
         }
@@ -90,11 +93,11 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for PeerCall {
     fn drop(&mut self) {
         // A transfer that the client abandoned counts as served, because the peer has done nothing wrong.
-        let outcome = self.outcome.unwrap_or_else(|| Outcome::Served(self.asked_at.elapsed()));
-        self.site.answered(self.peer, outcome);
+        let outcome = self.outcome.unwrap_or_else(|| Outcome::Served(self.requested_at.elapsed()));
+        self.site.request_finished(self.peer, outcome);
     }
 }
 
@@ -105,28 +108,28 @@ impl Site {
         &self,
         peer: NodeId,
         key: &KeyHash,
-        known: Known,
+        known: KnownContent,
         range: Range<u64>,
         first_byte: Duration,
     ) -> Option<(PeerSource, Offer)> {
         let spans = if range == (0..u64::MAX) { Vec::new() } else { vec![Span { start: range.start, end: range.end }] };
-        let question = Question { key: Key(key.0), known, want: Want::Content, spans };
-        let (mut call, reply) = self.put(peer, question, first_byte).await?;
+        let request = ObjectRequest { key: Key(key.0), known, want: Want::Content, spans };
+        let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
         let (sending, offer) = match reply {
-            Reply::Finished(incoming) => {
+            PeerResponse::Finished(incoming) => {
                 let offer = offer_of_finished(key, incoming.finished());
-                (Sending::Finished(incoming), offer)
+                (PeerTransfer::Finished(incoming), offer)
             }
-            Reply::Growing(following) => {
+            PeerResponse::Growing(following) => {
                 let offer = offer_of_growing(key, following.growing());
-                (Sending::Growing(following), offer)
+                (PeerTransfer::Growing(following), offer)
             }
             _ => {
                 call.outcome = Some(Outcome::NotHere);
                 return None;
             }
         };
-        let offer = call.sensible(offer)?;
+        let offer = call.check_offer(offer)?;
         let end = range.end.min(offer.total.unwrap_or(u64::MAX));
         let name = self.name_of(peer);
         Some((PeerSource { call, name, sending, at: range.start, end, limiter: None }, offer))
@@ -135,31 +138,37 @@ impl Site {
     /// Requests only the metadata of the object for `key` from `peer`. Returns `None` in the same cases as
     /// [`Self::get`].
     pub async fn head(&self, peer: NodeId, key: &KeyHash, first_byte: Duration) -> Option<Offer> {
-        let question = Question { key: Key(key.0), known: Known::Nothing, want: Want::Head, spans: Vec::new() };
-        let (mut call, reply) = self.put(peer, question, first_byte).await?;
+        let request =
+            ObjectRequest { key: Key(key.0), known: KnownContent::Nothing, want: Want::Head, spans: Vec::new() };
+        let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
         let offer = match reply {
-            Reply::Head(finished) => offer_of_finished(key, &finished),
-            Reply::GrowingHead(growing) => offer_of_growing(key, &growing),
+            PeerResponse::Head(finished) => offer_of_finished(key, &finished),
+            PeerResponse::GrowingHead(growing) => offer_of_growing(key, &growing),
             _ => {
                 call.outcome = Some(Outcome::NotHere);
                 return None;
             }
         };
-        call.sensible(offer)
+        call.check_offer(offer)
     }
 
     /// Sends a request to `peer`. Returns `None` if the peer is busy or the request fails.
-    async fn put(&self, peer: NodeId, question: Question, first_byte: Duration) -> Option<(Call, Reply<PeerStream>)> {
-        let mut call = Call::begin(self, peer);
-        let patience = TransferPatience { first_byte, stall: STALL };
+    async fn send_request(
+        &self,
+        peer: NodeId,
+        request: ObjectRequest,
+        first_byte: Duration,
+    ) -> Option<(PeerCall, PeerResponse<PeerStream>)> {
+        let mut call = PeerCall::begin(self, peer);
+        let time_limit = TransferTimeouts { first_byte, stall: STALL_TIMEOUT };
         let asked = async {
-            let broken = |_| Trouble { peer, what: What::Broken };
+            let broken = |_| TransferError { peer, kind: TransferErrorKind::Broken };
             let stream = self.stream(peer).await.map_err(broken)?;
-            transfer::ask(peer, stream, &question, patience).await
+            transfer::send_request(peer, stream, &request, time_limit).await
         };
-        let stalled = |_| Err(Trouble { peer, what: What::Stalled(WAITING_MAX) });
+        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(WAITING_MAX) });
         match timeout(WAITING_MAX, asked).await.unwrap_or_else(stalled) {
-            Ok(Reply::Busy) => {
+            Ok(PeerResponse::Busy) => {
                 call.outcome = Some(Outcome::Busy);
                 None
             }
@@ -194,10 +203,10 @@ impl PeerSource {
     }
 
     /// Returns the group hashes of a complete object. They can be reused to request other ranges from any peer.
-    pub fn list(&self) -> Option<&Arc<GroupList>> {
+    pub fn group_list(&self) -> Option<&Arc<GroupList>> {
         match &self.sending {
-            Sending::Finished(incoming) => Some(incoming.list()),
-            Sending::Growing(_) => None,
+            PeerTransfer::Finished(incoming) => Some(incoming.list()),
+            PeerTransfer::Growing(_) => None,
         }
     }
 
@@ -215,11 +224,12 @@ impl PeerSource {
             }
             let next = async {
                 match &mut self.sending {
-                    Sending::Finished(incoming) => incoming.next().await,
-                    Sending::Growing(following) => following.next().await,
+                    PeerTransfer::Finished(incoming) => incoming.next().await,
+                    PeerTransfer::Growing(following) => following.next().await,
                 }
             };
-            let stalled = |_| Err(Trouble { peer: self.call.peer, what: What::Stalled(WAITING_MAX) });
+            let stalled =
+                |_| Err(TransferError { peer: self.call.peer, kind: TransferErrorKind::Stalled(WAITING_MAX) });
             let next = timeout(WAITING_MAX, next).await.unwrap_or_else(stalled);
             match next {
                 Ok(Some((offset, mut bytes))) => {
@@ -241,25 +251,25 @@ impl PeerSource {
                     self.call.served();
                     return Ok(None);
                 }
-                Err(trouble) => {
-                    self.call.failed(&trouble);
-                    return Err(trouble.into());
+                Err(failure) => {
+                    self.call.failed(&failure);
+                    return Err(failure.into());
                 }
             }
         }
     }
 }
 
-fn offer_of_finished(key: &KeyHash, finished: &Finished) -> Option<Offer> {
+fn offer_of_finished(key: &KeyHash, finished: &FinishedObject) -> Option<Offer> {
     Some(Offer {
-        described: understand(key, &finished.description)?,
+        described: decode(key, &finished.description)?,
         total: Some(finished.size),
         object: Some(ObjectId(finished.object)),
         confirmed_age: Duration::from_millis(finished.confirmed_age),
     })
 }
 
-fn offer_of_growing(key: &KeyHash, growing: &Growing) -> Option<Offer> {
-    let described = understand(key, &growing.description)?;
+fn offer_of_growing(key: &KeyHash, growing: &GrowingObject) -> Option<Offer> {
+    let described = decode(key, &growing.description)?;
     Some(Offer { described, total: growing.total, object: None, confirmed_age: Duration::ZERO })
 }

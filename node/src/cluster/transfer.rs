@@ -13,12 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use imirror_protocol::transfer::{Answer, Finished, GROUP, Get, Growing, SPANS_MAX, Span, Want, groups_of, is_piece};
-use imirror_protocol::wire::{self, Few};
+use imirror_protocol::transfer::{
+    FinishedObject, GROUP, GetRequest, GrowingObject, ResponseFrame, SPANS_MAX, Span, Want, groups_of, is_piece,
+};
+use imirror_protocol::wire::{self, BoundedVec};
 use imirror_protocol::{Key, NodeId, Outcome};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::fault::{Cause, Fault, Retry, Whose};
+use crate::fault::{Cause, ErrorSource, Fault, Retry};
 use crate::store::{GroupList, ObjectId};
 
 /// The list of group hashes is read in steps of this many bytes, so that a peer that declares a huge object costs no
@@ -27,9 +29,9 @@ const LIST_STEP: usize = 64 * 1024;
 
 /// A request for an object.
 #[derive(Debug, Clone)]
-pub struct Question {
+pub struct ObjectRequest {
     pub key: Key,
-    pub known: Known,
+    pub known: KnownContent,
     pub want: Want,
     /// The requested ranges, at most `SPANS_MAX`. An empty list requests the whole object. If the peer is still
     /// downloading the object, only the first range is served.
@@ -38,7 +40,7 @@ pub struct Question {
 
 /// The requester's prior knowledge of the content.
 #[derive(Debug, Clone)]
-pub enum Known {
+pub enum KnownContent {
     /// Any version of the object is acceptable.
     Nothing,
     /// Only the content with this hash is acceptable.
@@ -49,14 +51,14 @@ pub enum Known {
 
 /// The timeouts for a transfer from a peer.
 #[derive(Debug, Clone, Copy)]
-pub struct TransferPatience {
+pub struct TransferTimeouts {
     /// Timeout for the start of the response.
     pub first_byte: Duration,
     /// Timeout for each later read.
     pub stall: Duration,
 }
 
-impl Default for TransferPatience {
+impl Default for TransferTimeouts {
     fn default() -> Self {
         Self { first_byte: Duration::from_millis(200), stall: Duration::from_millis(200) }
     }
@@ -64,27 +66,27 @@ impl Default for TransferPatience {
 
 /// The peer's response to a request.
 #[derive(Debug)]
-pub enum Reply<S> {
+pub enum PeerResponse<S> {
     NotHere,
     Busy,
     /// The response to a metadata request for a complete object.
-    Head(Finished),
+    Head(FinishedObject),
     /// The response to a metadata request for an object that the peer is still downloading.
-    GrowingHead(Growing),
-    Finished(Incoming<S>),
-    Growing(Following<S>),
+    GrowingHead(GrowingObject),
+    Finished(FinishedTransfer<S>),
+    Growing(GrowingTransfer<S>),
 }
 
 /// A failed transfer: the peer and the kind of failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trouble {
+pub struct TransferError {
     pub peer: NodeId,
-    pub what: What,
+    pub kind: TransferErrorKind,
 }
 
 /// The way in which a peer failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub enum TransferErrorKind {
     /// The peer sent nothing for this long.
     Stalled(Duration),
     /// The stream failed or ended early, or the peer reported that it cannot send the rest.
@@ -95,18 +97,18 @@ pub enum What {
 
 /// The transfer of an object that the peer has completely.
 #[derive(Debug)]
-pub struct Incoming<S> {
-    source: Source<S>,
-    finished: Finished,
+pub struct FinishedTransfer<S> {
+    source: FrameReader<S>,
+    finished: FinishedObject,
     list: Arc<GroupList>,
     groups: VecDeque<Range<u64>>,
 }
 
 /// The transfer of an object that the peer is still downloading.
 #[derive(Debug)]
-pub struct Following<S> {
-    source: Source<S>,
-    growing: Growing,
+pub struct GrowingTransfer<S> {
+    source: FrameReader<S>,
+    growing: GrowingObject,
     /// The offset at which the requested range starts.
     first: u64,
     /// The range that has not arrived yet. Its end is an upper bound if the object's size is unknown.
@@ -116,64 +118,64 @@ pub struct Following<S> {
 
 /// Sends a request and reads the start of the response. `stream` must be a new stream to `peer` on which only the
 /// request kind has been sent.
-pub async fn ask<S>(
+pub async fn send_request<S>(
     peer: NodeId,
     stream: S,
-    question: &Question,
-    patience: TransferPatience,
-) -> Result<Reply<S>, Trouble>
+    request: &ObjectRequest,
+    timeout: TransferTimeouts,
+) -> Result<PeerResponse<S>, TransferError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (known, list) = match &question.known {
-        Known::Nothing => (None, None),
-        Known::Object(object) => (Some(*object), None),
-        Known::List(list) => (Some(list.object()), Some(list.clone())),
+    let (known, list) = match &request.known {
+        KnownContent::Nothing => (None, None),
+        KnownContent::Object(object) => (Some(*object), None),
+        KnownContent::List(list) => (Some(list.object()), Some(list.clone())),
     };
-    let get = Get {
-        key: question.key,
+    let get = GetRequest {
+        key: request.key,
         known: known.map(|object| object.0),
-        want: question.want,
+        want: request.want,
         list: list.is_none(),
-        spans: Few::of(question.spans.iter().copied()),
+        spans: BoundedVec::of(request.spans.iter().copied()),
     };
-    debug_assert!(question.spans.len() <= SPANS_MAX, "too many ranges for one request");
-    let mut source = Source { peer, stream, buffer: BytesMut::new(), patience: patience.first_byte };
+    debug_assert!(request.spans.len() <= SPANS_MAX, "too many ranges for one request");
+    let mut source = FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeout.first_byte };
     source.send(&get.encode()).await?;
-    let answer = source.answer().await?;
-    source.patience = patience.stall;
-    match answer {
-        Answer::NotHere => Ok(Reply::NotHere),
-        Answer::Busy => Ok(Reply::Busy),
-        Answer::Finished(finished) => {
+    let response = source.read_response().await?;
+    source.timeout = timeout.stall;
+    match response {
+        ResponseFrame::NotHere => Ok(PeerResponse::NotHere),
+        ResponseFrame::Busy => Ok(PeerResponse::Busy),
+        ResponseFrame::Finished(finished) => {
             if known.is_some_and(|object| object.0 != finished.object) {
-                return Err(source.wrong("a different object from the one requested"));
+                return Err(source.invalid("a different object from the one requested"));
             }
-            if question.want == Want::Head {
-                return Ok(Reply::Head(finished));
+            if request.want == Want::Head {
+                return Ok(PeerResponse::Head(finished));
             }
             let list = match list {
                 Some(list) if list.size() == finished.size => list,
-                Some(_) => return Err(source.wrong("an incorrect object size")),
+                Some(_) => return Err(source.invalid("an incorrect object size")),
                 None => Arc::new(source.list(&finished).await?),
             };
-            let groups = groups_of(&question.spans, finished.size).into();
-            Ok(Reply::Finished(Incoming { source, finished, list, groups }))
+            let groups = groups_of(&request.spans, finished.size).into();
+            Ok(PeerResponse::Finished(FinishedTransfer { source, finished, list, groups }))
         }
-        Answer::Growing(growing) if question.want == Want::Head => Ok(Reply::GrowingHead(growing)),
-        Answer::Growing(growing) => {
-            let span = question.spans.first().copied().unwrap_or(Span { start: 0, end: u64::MAX });
+        ResponseFrame::Growing(growing) if request.want == Want::Head => Ok(PeerResponse::GrowingHead(growing)),
+        ResponseFrame::Growing(growing) => {
+            let span = request.spans.first().copied().unwrap_or(Span { start: 0, end: u64::MAX });
             let left = span.start..span.end.min(growing.total.unwrap_or(u64::MAX));
-            Ok(Reply::Growing(Following { source, growing, first: span.start, left, end: None }))
+            Ok(PeerResponse::Growing(GrowingTransfer { source, growing, first: span.start, left, end: None }))
         }
-        _ => Err(source.wrong("a response out of sequence")),
+        _ => Err(source.invalid("a response out of sequence")),
     }
 }
 
-impl<S: AsyncRead + Unpin> Incoming<S> {
+impl<S: AsyncRead + Unpin> FinishedTransfer<S> {
     /// Returns the object's metadata. The hash and the number of groups match the list of group hashes, but the length
     /// of the last group is not verified yet.
-    pub fn finished(&self) -> &Finished {
+    pub fn finished(&self) -> &FinishedObject {
         &self.finished
     }
 
@@ -184,13 +186,13 @@ impl<S: AsyncRead + Unpin> Incoming<S> {
 
     /// Returns the offset and the verified bytes of the next group, or `None` after the last requested group. After an
     /// error, do not call this again; request the missing bytes from another peer.
-    pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, Trouble> {
+    pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         let Some(index) = self.groups.front().map(|groups| groups.start) else { return Ok(None) };
         let start = index * GROUP;
         let length = usize::try_from((self.finished.size - start).min(GROUP)).unwrap_or(0);
         self.source.fill(length).await?;
-        if !self.list.is_right(index, &self.source.buffer[..length]) {
-            return Err(self.source.wrong("data that does not match the object's digest"));
+        if !self.list.verify_group(index, &self.source.buffer[..length]) {
+            return Err(self.source.invalid("data that does not match the object's digest"));
         }
         let group = self.source.buffer.split_to(length).freeze();
         if let Some(groups) = self.groups.front_mut() {
@@ -203,27 +205,27 @@ impl<S: AsyncRead + Unpin> Incoming<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Following<S> {
+impl<S: AsyncRead + Unpin> GrowingTransfer<S> {
     /// Returns the object's metadata.
-    pub fn growing(&self) -> &Growing {
+    pub fn growing(&self) -> &GrowingObject {
         &self.growing
     }
 
     /// Returns the offset and the next unverified bytes, or `None` at the end of the range.
-    pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, Trouble> {
+    pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         while self.end.is_none() {
-            match self.source.hear().await? {
+            match self.source.read_frame().await? {
                 // An empty piece signals that the peer is itself waiting for data.
-                Heard::Piece(bytes) if bytes.is_empty() => {}
-                Heard::Piece(bytes) => {
+                ReceivedFrame::Piece(bytes) if bytes.is_empty() => {}
+                ReceivedFrame::Piece(bytes) => {
                     let start = self.left.start;
                     if bytes.len() as u64 > self.left.end.saturating_sub(start) {
-                        return Err(self.source.wrong("more data than was requested"));
+                        return Err(self.source.invalid("more data than was requested"));
                     }
                     self.left.start += bytes.len() as u64;
                     return Ok(Some((start, bytes)));
                 }
-                Heard::Said(Answer::Complete(object)) => {
+                ReceivedFrame::Control(ResponseFrame::Complete(object)) => {
                     let size = object.map(|(_, size)| size).or(self.growing.total);
                     let contradicts = self.growing.total.is_some_and(|total| size != Some(total));
                     let short = size.is_none_or(|size| self.left.start < self.left.end.min(size));
@@ -231,12 +233,14 @@ impl<S: AsyncRead + Unpin> Following<S> {
                     let long = size.is_some_and(|size| self.left.start > size.max(self.first));
                     // If the size is unknown, the transfer can end only at the end of the requested range.
                     if contradicts || long || (short && !self.left.is_empty()) {
-                        return Err(self.source.wrong("an end marker at the wrong position"));
+                        return Err(self.source.invalid("an end marker at the wrong position"));
                     }
                     self.end = Some(object.map(|(object, size)| (ObjectId(object), size)));
                 }
-                Heard::Said(Answer::BrokenOff) => return Err(self.source.trouble(What::Broken)),
-                Heard::Said(_) => return Err(self.source.wrong("a response out of sequence")),
+                ReceivedFrame::Control(ResponseFrame::BrokenOff) => {
+                    return Err(self.source.error(TransferErrorKind::Broken));
+                }
+                ReceivedFrame::Control(_) => return Err(self.source.invalid("a response out of sequence")),
             }
         }
         Ok(None)
@@ -249,65 +253,65 @@ impl<S: AsyncRead + Unpin> Following<S> {
 }
 
 /// A frame received from a peer.
-enum Heard {
+enum ReceivedFrame {
     Piece(Bytes),
-    Said(Answer),
+    Control(ResponseFrame),
 }
 
 /// A buffered stream from a peer, with a read timeout.
 #[derive(Debug)]
-struct Source<S> {
+struct FrameReader<S> {
     peer: NodeId,
     stream: S,
     /// The buffer persists between calls, which makes reading cancel-safe.
     buffer: BytesMut,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl<S: AsyncWrite + Unpin> Source<S> {
-    async fn send(&mut self, bytes: &[u8]) -> Result<(), Trouble> {
+impl<S: AsyncWrite + Unpin> FrameReader<S> {
+    async fn send(&mut self, bytes: &[u8]) -> Result<(), TransferError> {
         let stream = &mut self.stream;
         let sending = async {
             stream.write_all(bytes).await?;
             stream.shutdown().await
         };
-        match tokio::time::timeout(self.patience, sending).await {
+        match tokio::time::timeout(self.timeout, sending).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(self.trouble(What::Broken)),
-            Err(_) => Err(self.trouble(What::Stalled(self.patience))),
+            Ok(Err(_)) => Err(self.error(TransferErrorKind::Broken)),
+            Err(_) => Err(self.error(TransferErrorKind::Stalled(self.timeout))),
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> Source<S> {
+impl<S: AsyncRead + Unpin> FrameReader<S> {
     /// Reads until the buffer holds `length` bytes.
-    async fn fill(&mut self, length: usize) -> Result<(), Trouble> {
+    async fn fill(&mut self, length: usize) -> Result<(), TransferError> {
         self.buffer.reserve(length.saturating_sub(self.buffer.len()));
         while self.buffer.len() < length {
             let missing = (length - self.buffer.len()) as u64;
             let mut stream = (&mut self.stream).take(missing);
-            match tokio::time::timeout(self.patience, stream.read_buf(&mut self.buffer)).await {
+            match tokio::time::timeout(self.timeout, stream.read_buf(&mut self.buffer)).await {
                 Ok(Ok(1..)) => {}
-                Ok(_) => return Err(self.trouble(What::Broken)),
-                Err(_) => return Err(self.trouble(What::Stalled(self.patience))),
+                Ok(_) => return Err(self.error(TransferErrorKind::Broken)),
+                Err(_) => return Err(self.error(TransferErrorKind::Stalled(self.timeout))),
             }
         }
         Ok(())
     }
 
     /// Reads the first response frame, skipping the empty pieces that a waiting peer sends.
-    async fn answer(&mut self) -> Result<Answer, Trouble> {
+    async fn read_response(&mut self) -> Result<ResponseFrame, TransferError> {
         loop {
-            match self.hear().await? {
-                Heard::Said(answer) => return Ok(answer),
-                Heard::Piece(bytes) if bytes.is_empty() => {}
-                Heard::Piece(_) => return Err(self.wrong("a response out of sequence")),
+            match self.read_frame().await? {
+                ReceivedFrame::Control(response) => return Ok(response),
+                ReceivedFrame::Piece(bytes) if bytes.is_empty() => {}
+                ReceivedFrame::Piece(_) => return Err(self.invalid("a response out of sequence")),
             }
         }
     }
 
     /// Reads the next frame, skipping kinds that this version does not know.
-    async fn hear(&mut self) -> Result<Heard, Trouble> {
+    async fn read_frame(&mut self) -> Result<ReceivedFrame, TransferError> {
         loop {
             let mut head = 2;
             let header = loop {
@@ -315,25 +319,25 @@ impl<S: AsyncRead + Unpin> Source<S> {
                 match wire::header(&self.buffer[..head]) {
                     Ok(Some(header)) => break header,
                     Ok(None) => head += 1,
-                    Err(_) => return Err(self.wrong("a frame with an invalid length")),
+                    Err(_) => return Err(self.invalid("a frame with an invalid length")),
                 }
             };
             let length = header.head + header.body;
             self.fill(length).await?;
             let mut frame = self.buffer.split_to(length).freeze();
             if is_piece(header.kind) {
-                return Ok(Heard::Piece(frame.split_off(header.head)));
+                return Ok(ReceivedFrame::Piece(frame.split_off(header.head)));
             }
-            match Answer::decode(&frame) {
-                Ok(Some(answer)) => return Ok(Heard::Said(answer)),
+            match ResponseFrame::decode(&frame) {
+                Ok(Some(response)) => return Ok(ReceivedFrame::Control(response)),
                 Ok(None) => {}
-                Err(_) => return Err(self.wrong("an invalid response")),
+                Err(_) => return Err(self.invalid("an invalid response")),
             }
         }
     }
 
     /// Reads the list of chaining values and verifies it against the object's hash.
-    async fn list(&mut self, finished: &Finished) -> Result<GroupList, Trouble> {
+    async fn list(&mut self, finished: &FinishedObject) -> Result<GroupList, TransferError> {
         let object = ObjectId(finished.object);
         // Decoding has limited `size` to `OBJECT_MAX`, which bounds the list.
         let mut left = usize::try_from(GroupList::len_of(finished.size) * 32).unwrap_or(usize::MAX);
@@ -345,54 +349,54 @@ impl<S: AsyncRead + Unpin> Source<S> {
             left -= step;
         }
         GroupList::new(object, finished.size, values)
-            .ok_or_else(|| self.wrong("a hash list that does not match the object"))
+            .ok_or_else(|| self.invalid("a hash list that does not match the object"))
     }
 }
 
-impl<S> Source<S> {
-    fn trouble(&self, what: What) -> Trouble {
-        Trouble { peer: self.peer, what }
+impl<S> FrameReader<S> {
+    fn error(&self, what: TransferErrorKind) -> TransferError {
+        TransferError { peer: self.peer, kind: what }
     }
 
-    fn wrong(&self, what: &'static str) -> Trouble {
-        self.trouble(What::Wrong(what))
+    fn invalid(&self, what: &'static str) -> TransferError {
+        self.error(TransferErrorKind::Wrong(what))
     }
 }
 
-impl Trouble {
+impl TransferError {
     /// Returns the outcome for the state machine, which chooses the next peer.
     pub fn outcome(&self) -> Outcome {
-        match self.what {
-            What::Stalled(_) => Outcome::Stalled,
-            What::Broken => Outcome::Broken,
-            What::Wrong(_) => Outcome::Wrong,
+        match self.kind {
+            TransferErrorKind::Stalled(_) => Outcome::Stalled,
+            TransferErrorKind::Broken => Outcome::Broken,
+            TransferErrorKind::Wrong(_) => Outcome::Wrong,
         }
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for TransferError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.what {
-            What::Stalled(waited) => write!(f, "the peer {:?} sent nothing for {waited:?}", self.peer),
-            What::Broken => write!(f, "the peer {:?} interrupted the transfer", self.peer),
-            What::Wrong(what) => write!(f, "the peer {:?} sent {what}", self.peer),
+        match self.kind {
+            TransferErrorKind::Stalled(waited) => write!(f, "the peer {:?} sent nothing for {waited:?}", self.peer),
+            TransferErrorKind::Broken => write!(f, "the peer {:?} interrupted the transfer", self.peer),
+            TransferErrorKind::Wrong(what) => write!(f, "the peer {:?} sent {what}", self.peer),
         }
     }
 }
 
-impl std::error::Error for Trouble {}
+impl std::error::Error for TransferError {}
 
-impl From<Trouble> for Fault {
-    fn from(trouble: Trouble) -> Self {
-        let host = format!("the peer {:?}", trouble.peer).into();
-        let cause = match trouble.what {
-            What::Stalled(waited) => {
+impl From<TransferError> for Fault {
+    fn from(failure: TransferError) -> Self {
+        let host = format!("the peer {:?}", failure.peer).into();
+        let cause = match failure.kind {
+            TransferErrorKind::Stalled(waited) => {
                 Cause::Stalled { host, waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX) }
             }
-            What::Broken => Cause::Truncated { host, detail: "the stream ended early".into() },
-            What::Wrong(what) => Cause::Malformed { host, detail: what.into() },
+            TransferErrorKind::Broken => Cause::Truncated { host, detail: "the stream ended early".into() },
+            TransferErrorKind::Wrong(what) => Cause::Malformed { host, detail: what.into() },
         };
-        Self { whose: Whose::Peer, retry: Retry::OtherSource, cause }
+        Self { error_source: ErrorSource::Peer, retry: Retry::OtherSource, cause }
     }
 }
 

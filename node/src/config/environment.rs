@@ -3,9 +3,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::surroundings::Surroundings;
+use super::raw::{Origin, RawSettings, Value};
+use super::surroundings::ProcessEnvironment;
 use super::units;
-use super::written::{Origin, Value, Written};
 use crate::os::net;
 
 /// The proxy variables in order of precedence. The first usable one sets the parent proxy for all requests.
@@ -16,7 +16,7 @@ const DEFAULT_PORT: u16 = 1080;
 
 /// Sets `upstream.proxy` from the environment unless it is already set, and returns the hosts from `no_proxy`. An
 /// unusable variable causes only a warning, because it may be meant for other programs.
-pub(super) fn proxy(written: &mut Written, here: &Surroundings) -> Vec<String> {
+pub(super) fn proxy(written: &mut RawSettings, here: &ProcessEnvironment) -> Vec<String> {
     if written.settings.contains_key("upstream.proxy") {
         return Vec::new();
     }
@@ -30,7 +30,7 @@ pub(super) fn proxy(written: &mut Written, here: &Surroundings) -> Vec<String> {
 
 /// Returns the proxy URL from the variable `name` in the form that `upstream.proxy` requires. Adds a warning if the
 /// variable is set but unusable.
-fn usable(name: &str, written: &mut Written, here: &Surroundings) -> Option<String> {
+fn usable(name: &str, written: &mut RawSettings, here: &ProcessEnvironment) -> Option<String> {
     let found = url(here.variable(name)?);
     let warning = match &found {
         Ok(url) if is_this_node(url, written) => "points to this node itself".to_owned(),
@@ -63,7 +63,7 @@ fn url(text: &str) -> Result<String, String> {
 
 /// Returns whether the proxy URL points at this node. That happens when the node is started from a shell that is set up
 /// as its client.
-fn is_this_node(proxy: &str, written: &Written) -> bool {
+fn is_this_node(proxy: &str, written: &RawSettings) -> bool {
     let Some(proxy) = units::parent_proxy(proxy) else { return false };
     let listen = match written.settings.get("listen").map(|s| &s.value) {
         Some(Value::Text(text)) => text.parse::<SocketAddr>().ok(),

@@ -72,7 +72,7 @@ pub fn is_section(name: &str) -> bool {
 
 /// Returns the full names of the keys in a section, which can also be `repos.NAME`. The list is empty if `name` is not
 /// a section.
-pub fn of_section(name: &str) -> Vec<String> {
+pub fn keys_in_section(name: &str) -> Vec<String> {
     let repo = match name.strip_prefix("repos.") {
         Some(repo) => Some(name).filter(|_| !repo.contains('.')),
         None => (name == "repos").then_some("repos.NAME"),
@@ -93,17 +93,17 @@ pub fn variable(name: &str) -> String {
 
 /// Suggests a replacement for an unknown key: a key of the same name in another section, or else the key or section
 /// with the most similar spelling.
-pub fn nearest(name: &str) -> Option<String> {
+pub fn suggest(name: &str) -> Option<String> {
     if let Some((repo, key)) = name.strip_prefix("repos.").and_then(|rest| rest.rsplit_once('.')) {
-        return nearest_of(key, Repo::KEYS.iter().map(|k| k.name)).map(|key| format!("repos.{repo}.{key}"));
+        return closest_match(key, Repo::KEYS.iter().map(|k| k.name)).map(|key| format!("repos.{repo}.{key}"));
     }
     let last = |name: &str| name.rsplit('.').next().unwrap_or_default().to_owned();
     let elsewhere = all().map(|k| k.name).find(|known| last(known) == last(name));
     let sections = all().filter_map(|k| Some(k.name.split_once('.')?.0)).chain(["repos"]);
-    elsewhere.map(str::to_owned).or_else(|| nearest_of(name, all().map(|k| k.name).chain(sections)))
+    elsewhere.map(str::to_owned).or_else(|| closest_match(name, all().map(|k| k.name).chain(sections)))
 }
 
-fn nearest_of<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<String> {
+fn closest_match<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<String> {
     // A suggestion is made only if at most a third of the characters differ.
     let closest = known.min_by_key(|known| strsim::osa_distance(name, known))?;
     (strsim::osa_distance(name, closest) <= name.len().max(closest.len()) / 3).then(|| closest.to_owned())
@@ -125,7 +125,7 @@ mod tests {
             ("freshnes", Some("freshness")),
             ("colour_of_the_sky", None),
         ] {
-            assert_eq!(nearest(written).as_deref(), meant, "{written}");
+            assert_eq!(suggest(written).as_deref(), meant, "{written}");
         }
     }
 

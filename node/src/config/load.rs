@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use imirror_protocol::token::{BadToken, Token};
 
-use super::surroundings::{Folders, Surroundings};
-use super::written::{Origin, Problem, Setting, Value, Written};
+use super::raw::{Origin, Problem, RawSettings, Setting, Value};
+use super::surroundings::{DefaultDirs, ProcessEnvironment};
 use super::{Config, Repo, environment, keys, units};
 use crate::os::disk;
 
@@ -20,10 +20,10 @@ const TOKEN_FILE_MAX: u64 = 4096;
 
 /// The loaded configuration, together with the origin of each value and any warnings.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     pub config: Config,
     /// All keys in display order, with their values. Keys that are unset have no value.
-    pub shown: Vec<Shown>,
+    pub shown: Vec<DisplayedSetting>,
     /// The configuration files that were read.
     pub files: Vec<PathBuf>,
     pub warnings: Vec<String>,
@@ -33,7 +33,7 @@ pub struct Loaded {
 
 /// One line of the output of `imirror config`, with secrets redacted.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Shown {
+pub struct DisplayedSetting {
     pub key: String,
     /// The value in TOML syntax, or `None` if the key is unset.
     pub value: Option<String>,
@@ -56,10 +56,10 @@ pub struct Overrides {
 
 /// Loads and validates the configuration. Flags override environment variables, which override files. Nothing is
 /// written to disk.
-pub fn load(overrides: &Overrides, here: &Surroundings) -> Result<Loaded, ConfigError> {
-    let mut written = Written::defaults();
-    let folders = here.folders();
-    computed_defaults(&mut written, here, &folders);
+pub fn load(overrides: &Overrides, here: &ProcessEnvironment) -> Result<LoadedConfig, ConfigError> {
+    let mut written = RawSettings::defaults();
+    let dirs = here.dirs();
+    computed_defaults(&mut written, here, &dirs);
     let files = match &overrides.file {
         Some(path) => vec![path.clone()],
         None => here.files(),
@@ -69,7 +69,7 @@ pub fn load(overrides: &Overrides, here: &Surroundings) -> Result<Loaded, Config
             Ok(text) => written.read_toml(path, &text),
             Err(error) => written.problems.push(Problem {
                 origin: Origin::File(path.as_path().into(), 1),
-                what: format!("cannot be read: {error}"),
+                message: format!("cannot be read: {error}"),
             }),
         }
     }
@@ -85,47 +85,53 @@ pub fn load(overrides: &Overrides, here: &Surroundings) -> Result<Loaded, Config
     };
     let config = Config::read(&mut written, "").ok().filter(|_| written.problems.is_empty());
     let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut written.problems)))?;
-    config.socket = socket(overrides, here, &written, &folders);
+    config.socket = socket(overrides, here, &written, &dirs);
     config.site.token = token;
     config.upstream.no_proxy = no_proxy;
     let missing = missing_keyrings(&written, &config);
     written.warnings.extend(missing);
-    Ok(Loaded { shown: shown(&written, &config), config, files, warnings: written.warnings, token_problem })
+    Ok(LoadedConfig {
+        shown: displayed_settings(&written, &config),
+        config,
+        files,
+        warnings: written.warnings,
+        token_problem,
+    })
 }
 
-fn computed_defaults(written: &mut Written, here: &Surroundings, folders: &Folders) {
+fn computed_defaults(written: &mut RawSettings, here: &ProcessEnvironment, dirs: &DefaultDirs) {
     let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let first: String =
         here.host.split('.').next().unwrap_or_default().chars().filter(|c| legal(*c)).take(63).collect();
     let name = if first.trim_start_matches('-').is_empty() { "imirror" } else { first.trim_start_matches('-') };
     written.set("name", Value::Text(name.into()), Origin::Derived("the host name".into()));
-    for (key, folder) in [("state_dir", &folders.state), ("cache_dir", &folders.cache)] {
-        written.set(key, Value::Text(folder.display().to_string()), Origin::Default);
+    for (key, dir) in [("state_dir", &dirs.state), ("cache_dir", &dirs.cache)] {
+        written.set(key, Value::Text(dir.display().to_string()), Origin::Default);
     }
 }
 
 /// Lowers the default `cache_size` if it would take up too much of a small file system.
-fn default_cache_size(written: &mut Written) {
+fn default_cache_size(written: &mut RawSettings) {
     let is_default = written.settings.get("cache_size").is_some_and(|s| s.origin == Origin::Default);
     let text = |key: &str| written.settings.get(key).map(|s| s.value.clone());
     let (Some(Value::Text(dir)), Some(Value::Text(default))) = (text("cache_dir"), text("cache_size")) else { return };
     // The cache directory may not exist yet, so use its nearest existing ancestor.
-    let Some(space) = Path::new(&dir).ancestors().find_map(|folder| disk::space(folder).ok()) else { return };
+    let Some(space) = Path::new(&dir).ancestors().find_map(|directory| disk::space(directory).ok()) else { return };
     let most = space.total / 100 * DEFAULT_PERCENT_MAX;
     if is_default && units::size(&default).is_some_and(|bytes| bytes > most) {
         let origin = Origin::Derived(format!("{default}, limited to {DEFAULT_PERCENT_MAX} % of the file system"));
-        written.set("cache_size", Value::Text(units::show_size(most >> 20 << 20)), origin);
+        written.set("cache_size", Value::Text(units::format_size(most >> 20 << 20)), origin);
     }
 }
 
 /// Reads the site token from `site.token`, from `site.token_file` or from the state directory, in that order.
-fn read_token(written: &mut Written) -> Result<Option<Token>, Problem> {
+fn read_token(written: &mut RawSettings) -> Result<Option<Token>, Problem> {
     let text = |key: &str| match written.settings.get(key) {
         Some(Setting { value: Value::Text(text), origin }) => Some((text.clone(), origin.clone())),
         _ => None,
     };
     if let Some((token, origin)) = text("site.token") {
-        let bad = |bad: BadToken| Problem { origin, what: bad.to_string() };
+        let bad = |bad: BadToken| Problem { origin, message: bad.to_string() };
         return Token::parse(&token).map(Some).map_err(bad);
     }
     let named = text("site.token_file");
@@ -134,7 +140,7 @@ fn read_token(written: &mut Written) -> Result<Option<Token>, Problem> {
         (None, Some((state, origin))) => (Path::new(&state).join("token"), origin),
         (None, None) => return Ok(None),
     };
-    let problem = |why: String| Problem { origin, what: format!("site token file {}: {why}", path.display()) };
+    let problem = |why: String| Problem { origin, message: format!("site token file {}: {why}", path.display()) };
     match read_secret(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && named.is_none() => Ok(None),
         Err(error) => Err(problem(format!("cannot be read: {error}"))),
@@ -150,7 +156,7 @@ fn read_token(written: &mut Written) -> Result<Option<Token>, Problem> {
 
 /// Returns a warning for each keyring file that does not exist. This is not an error, because the node can still serve
 /// the other repositories. A file that this user cannot access may exist, so it is not reported.
-fn missing_keyrings(written: &Written, config: &Config) -> Vec<String> {
+fn missing_keyrings(written: &RawSettings, config: &Config) -> Vec<String> {
     let missing = |(name, repo): (&String, &Repo)| {
         let path = repo.keyring.as_ref()?;
         let error = std::fs::metadata(path).err().filter(|error| error.kind() == io::ErrorKind::NotFound)?;
@@ -176,18 +182,18 @@ fn read_secret(path: &Path) -> io::Result<(String, bool)> {
 
 /// Returns the path of the control socket. With a custom `state_dir`, the socket defaults to that directory, so that
 /// several nodes can run on one machine.
-fn socket(overrides: &Overrides, here: &Surroundings, written: &Written, folders: &Folders) -> PathBuf {
+fn socket(overrides: &Overrides, here: &ProcessEnvironment, written: &RawSettings, dirs: &DefaultDirs) -> PathBuf {
     let named = overrides.socket.clone().or_else(|| here.variable("IMIRROR_SOCKET").map(PathBuf::from));
     let state = match written.settings.get("state_dir").map(|s| &s.value) {
         Some(Value::Text(state)) => PathBuf::from(state),
-        _ => folders.state.clone(),
+        _ => dirs.state.clone(),
     };
-    let folder = if state == folders.state { &folders.run } else { &state };
-    named.unwrap_or_else(|| folder.join("control.sock"))
+    let dir = if state == dirs.state { &dirs.run } else { &state };
+    named.unwrap_or_else(|| dir.join("control.sock"))
 }
 
 /// Lists all keys for display in the order of their definition, followed by the keys of the repositories.
-fn shown(written: &Written, config: &Config) -> Vec<Shown> {
+fn displayed_settings(written: &RawSettings, config: &Config) -> Vec<DisplayedSetting> {
     let known = keys::all().map(|key| key.name.to_owned());
     let repos = written.settings.keys().filter(|key| key.starts_with("repos.")).cloned();
     let show = |key: String| {
@@ -203,7 +209,7 @@ fn shown(written: &Written, config: &Config) -> Vec<Shown> {
             _ => setting.value.to_string(),
         });
         let origin = setting.map_or_else(|| "default: unset".into(), |setting| setting.origin.to_string());
-        Shown { key, value, origin }
+        DisplayedSetting { key, value, origin }
     };
     known.chain(repos).map(show).collect()
 }

@@ -7,10 +7,10 @@
 mod environment;
 pub mod keys;
 mod load;
+pub mod raw;
 mod section;
 mod surroundings;
 pub mod units;
-pub mod written;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,12 +21,12 @@ use imirror_protocol::token::Token;
 use ipnet::IpNet;
 
 use crate::os::net;
-use section::{Field, Wrong, section};
-use written::Written;
+use raw::RawSettings;
+use section::{Field, InvalidValue, section};
 
-pub use load::{ConfigError, Loaded, Overrides, Shown, load};
+pub use load::{ConfigError, DisplayedSetting, LoadedConfig, Overrides, load};
 pub use section::{Key, Kind};
-pub use surroundings::Surroundings;
+pub use surroundings::ProcessEnvironment;
 
 section! {
     /// The complete configuration. Every key is optional.
@@ -39,10 +39,10 @@ section! {
         listen: SocketAddr = "[::]:3142", Field::address;
         /// The directory for the site token, node identity and access log. If you change it, add the new directory to
         /// ReadWritePaths= with "systemctl edit imirror".
-        state_dir: PathBuf = unset like "/var/lib/imirror", Field::folder;
+        state_dir: PathBuf = unset like "/var/lib/imirror", Field::dir;
         /// The cache directory. If you change it, add the new directory to ReadWritePaths= with
         /// "systemctl edit imirror".
-        cache_dir: PathBuf = unset like "/var/cache/imirror", Field::folder;
+        cache_dir: PathBuf = unset like "/var/cache/imirror", Field::dir;
         /// The maximum size of the cache, or a share of the file system such as "80%". The node always leaves 5% of the
         /// file system free.
         cache_size: CacheSize = "50GiB",
@@ -60,7 +60,7 @@ section! {
         replication: Replication = |written| Replication::read(written, "");
         helper: Prefetcher = |written| Prefetcher::read(written, "");
         icp: Icp = |written| Icp::read(written, "");
-        central_proxy: CentralProxy = CentralProxy::read_whole;
+        central_proxy: CentralProxy = CentralProxy::read_checked;
         log: Log = |written| Log::read(written, "");
         repos: BTreeMap<String, Repo> = Repo::read_all;
     }
@@ -134,7 +134,7 @@ section! {
             |key| key.text(units::window, "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
         /// How to handle all other content: forward it without caching ("pass"), or cache it under the RFC 9111 rules
         /// for shared caches ("rfc9111").
-        other: Other = "pass", |key| key.text(units::other, "\"pass\" or \"rfc9111\"");
+        other: OtherContent = "pass", |key| key.text(units::other, "\"pass\" or \"rfc9111\"");
     }
 }
 
@@ -162,7 +162,7 @@ section! {
         prepopulate: Vec<String> = [], |key| key.each(|text| Some(text.to_owned()), "package names");
         /// How often to check repositories for new metadata.
         interval: Duration = "1h",
-            |key| key.text(units::some_duration, "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
+            |key| key.text(units::nonzero_duration, "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
         /// Prefetch only during these hours, in local time (default: at any time). The period can span midnight.
         // The start and the end are stored as minutes since midnight.
         window: Option<(u16, u16)> = unset like "01:00-06:00",
@@ -201,7 +201,7 @@ section! {
 
 impl CentralProxy {
     /// Reads the section and checks that `listen` and `address` are either both set or both unset.
-    fn read_whole(written: &mut Written) -> Result<Self, Wrong> {
+    fn read_checked(written: &mut RawSettings) -> Result<Self, InvalidValue> {
         let read = Self::read(written, "")?;
         let (key, what) = match (read.listen, &read.address) {
             (Some(_), None) => {
@@ -212,7 +212,7 @@ impl CentralProxy {
             }
             _ => return Ok(read),
         };
-        Err(written.complain(key, format!("[central_proxy]: {what}")))
+        Err(written.report_problem(key, format!("[central_proxy]: {what}")))
     }
 }
 
@@ -248,21 +248,21 @@ section! {
 }
 
 impl Repo {
-    fn read_all(written: &mut Written) -> Result<BTreeMap<String, Self>, Wrong> {
+    fn read_all(written: &mut RawSettings) -> Result<BTreeMap<String, Self>, InvalidValue> {
         let of_keys = written.settings.keys().filter_map(|key| Some(key.strip_prefix("repos.")?.rsplit_once('.')?.0));
         let of_sections = written.repos.keys().filter_map(|section| section.strip_prefix("repos."));
         let names: BTreeSet<String> = of_keys.chain(of_sections).map(str::to_owned).collect();
         names.into_iter().map(|name| Ok((name.clone(), Self::read_one(written, &name)?))).collect()
     }
 
-    fn read_one(written: &mut Written, name: &str) -> Result<Self, Wrong> {
+    fn read_one(written: &mut RawSettings, name: &str) -> Result<Self, InvalidValue> {
         let (upstreams, metalink) = (format!("repos.{name}.upstreams"), format!("repos.{name}.metalink"));
         let has_upstreams = written.settings.contains_key(&upstreams);
         if !units::is_repo_name(name) {
             let what = format!(
                 "[repos.{name}]: a repository name can contain only letters, digits, `-`, `_` and `+`, and cannot be `HTTPS`"
             );
-            return Err(written.complain(if has_upstreams { &upstreams } else { &metalink }, what));
+            return Err(written.report_problem(if has_upstreams { &upstreams } else { &metalink }, what));
         }
         let repo = Self::read(written, &format!("repos.{name}."))?;
         let (key, what) = match (&repo.metalink, has_upstreams) {
@@ -272,7 +272,7 @@ impl Repo {
             }
             _ => return Ok(repo),
         };
-        Err(written.complain(&key, format!("[repos.{name}]: {what}")))
+        Err(written.report_problem(&key, format!("[repos.{name}]: {what}")))
     }
 }
 
@@ -396,7 +396,7 @@ pub enum Window {
 
 /// How to handle responses that are neither packages nor repository metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Other {
+pub enum OtherContent {
     /// Forward them without caching.
     Pass,
     /// Cache them by the rules of RFC 9111 for shared caches, including variants, validation, invalidation and stale

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use super::raw::{Origin, Problem, RawSettings, Value};
 use super::units;
-use super::written::{Origin, Problem, Value, Written};
 
 /// The TOML type of a key's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,14 +84,14 @@ macro_rules! section {
 
             /// Parses the section. All keys are read even after a failure, so that one run reports as many problems as
             /// possible. `place` is prepended to the key names.
-            fn read(written: &mut Written, place: &str) -> Result<Self, Wrong> {
+            fn read(written: &mut RawSettings, place: &str) -> Result<Self, InvalidValue> {
                 $( let $key = Field::read::<$type>(
                     written,
                     format!("{place}{}", concat!($prefix, stringify!($key))),
                     $read,
                 ); )+
                 $($(
-                    let make: fn(&mut Written) -> Result<$field_type, Wrong> = $make;
+                    let make: fn(&mut RawSettings) -> Result<$field_type, InvalidValue> = $make;
                     let $field = make(written);
                 )+)?
                 Ok(Self { $($key: $key?,)+ $($($field: $field?,)+)? })
@@ -111,21 +111,21 @@ macro_rules! default {
 
 pub(super) use {default, section};
 
-/// Signals that a value is invalid. The details have already been added to `Written::problems`.
-pub(super) struct Wrong;
+/// Signals that a value is invalid. The details have already been added to `RawSettings::problems`.
+pub(super) struct InvalidValue;
 
 /// Gives a key's parser access to the raw value, and records any problem with it.
 pub(super) struct Field<'a> {
-    written: &'a mut Written,
+    written: &'a mut RawSettings,
     name: String,
 }
 
 impl<'a> Field<'a> {
     pub(super) fn read<T>(
-        written: &'a mut Written,
+        written: &'a mut RawSettings,
         name: String,
-        read: impl FnOnce(&mut Self) -> Result<T, Wrong>,
-    ) -> Result<T, Wrong> {
+        read: impl FnOnce(&mut Self) -> Result<T, InvalidValue>,
+    ) -> Result<T, InvalidValue> {
         read(&mut Self { written, name })
     }
 
@@ -134,36 +134,44 @@ impl<'a> Field<'a> {
     }
 
     /// Parses a string value. If `parse` fails, `expected` describes the valid values in the error message.
-    pub(super) fn text<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<T, Wrong> {
-        let text = self.written_text().unwrap_or_default();
-        parse(&text).ok_or_else(|| self.wrong(&text, expected))
+    pub(super) fn text<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<T, InvalidValue> {
+        let text = self.raw_text().unwrap_or_default();
+        parse(&text).ok_or_else(|| self.invalid(&text, expected))
     }
 
     /// Parses a string value, or returns `None` if the key is unset.
-    pub(super) fn optional<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<Option<T>, Wrong> {
-        self.written_text().map(|_| self.text(parse, expected)).transpose()
+    pub(super) fn optional<T>(
+        &mut self,
+        parse: fn(&str) -> Option<T>,
+        expected: &str,
+    ) -> Result<Option<T>, InvalidValue> {
+        self.raw_text().map(|_| self.text(parse, expected)).transpose()
     }
 
     /// Parses each string in a list.
-    pub(super) fn each<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<Vec<T>, Wrong> {
+    pub(super) fn each<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<Vec<T>, InvalidValue> {
         let texts = match self.value() {
             Some(Value::Texts(texts)) => texts.clone(),
             _ => Vec::new(),
         };
         let parsed: Result<Vec<T>, String> = texts.into_iter().map(|text| parse(&text).ok_or(text)).collect();
-        parsed.map_err(|text| self.wrong(&text, expected))
+        parsed.map_err(|text| self.invalid(&text, expected))
     }
 
     /// Parses a string that may contain a password, so the error message omits it. An empty string counts as unset.
-    pub(super) fn secret<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<Option<T>, Wrong> {
-        match self.written_text().filter(|text| !text.is_empty()).map(|text| parse(&text)) {
+    pub(super) fn secret<T>(
+        &mut self,
+        parse: fn(&str) -> Option<T>,
+        expected: &str,
+    ) -> Result<Option<T>, InvalidValue> {
+        match self.raw_text().filter(|text| !text.is_empty()).map(|text| parse(&text)) {
             None => Ok(None),
             Some(None) => Err(self.problem(format!("`{}`: expected {expected}", self.name))),
             Some(value) => Ok(value),
         }
     }
 
-    pub(super) fn number<T>(&mut self, parse: fn(i64) -> Option<T>, expected: &str) -> Result<T, Wrong> {
+    pub(super) fn number<T>(&mut self, parse: fn(i64) -> Option<T>, expected: &str) -> Result<T, InvalidValue> {
         let number = match self.value() {
             Some(Value::Number(number)) => parse(*number),
             _ => None,
@@ -171,70 +179,70 @@ impl<'a> Field<'a> {
         number.ok_or_else(|| self.problem(format!("`{}`: expected {expected}", self.name)))
     }
 
-    pub(super) fn ports(&mut self) -> Result<Vec<u16>, Wrong> {
+    pub(super) fn ports(&mut self) -> Result<Vec<u16>, InvalidValue> {
         let numbers = match self.value() {
             Some(Value::Numbers(numbers)) => numbers.clone(),
             _ => Vec::new(),
         };
         let port = |number: i64| u16::try_from(number).ok().filter(|port| *port > 0).ok_or(number);
         let ports: Result<Vec<u16>, i64> = numbers.into_iter().map(port).collect();
-        ports.map_err(|number| self.wrong(&number.to_string(), "ports from 1 to 65535"))
+        ports.map_err(|number| self.invalid(&number.to_string(), "ports from 1 to 65535"))
     }
 
-    pub(super) fn flag(&mut self) -> Result<bool, Wrong> {
+    pub(super) fn flag(&mut self) -> Result<bool, InvalidValue> {
         Ok(self.value() == Some(&Value::Flag(true)))
     }
 
-    pub(super) fn folder(&mut self) -> Result<PathBuf, Wrong> {
-        self.text(units::folder, "a directory path such as \"/srv/imirror\", without `~`")
+    pub(super) fn dir(&mut self) -> Result<PathBuf, InvalidValue> {
+        self.text(units::dir, "a directory path such as \"/srv/imirror\", without `~`")
     }
 
     /// Parses an optional absolute file path.
-    pub(super) fn file(&mut self) -> Result<Option<PathBuf>, Wrong> {
+    pub(super) fn file(&mut self) -> Result<Option<PathBuf>, InvalidValue> {
         self.optional(units::file, "an absolute file path")
     }
 
-    pub(super) fn size(&mut self) -> Result<u64, Wrong> {
+    pub(super) fn size(&mut self) -> Result<u64, InvalidValue> {
         self.text(units::size, "a size with a unit, such as \"50GiB\" or \"200MB\"")
     }
 
-    pub(super) fn rate(&mut self) -> Result<Option<u64>, Wrong> {
+    pub(super) fn rate(&mut self) -> Result<Option<u64>, InvalidValue> {
         self.text(units::rate, "a rate such as \"50MiB/s\", or \"0\" for no limit")
     }
 
-    pub(super) fn address(&mut self) -> Result<SocketAddr, Wrong> {
+    pub(super) fn address(&mut self) -> Result<SocketAddr, InvalidValue> {
         self.text(|text| text.parse().ok(), ADDRESS)
     }
 
-    pub(super) fn optional_address(&mut self) -> Result<Option<SocketAddr>, Wrong> {
+    pub(super) fn optional_address(&mut self) -> Result<Option<SocketAddr>, InvalidValue> {
         self.optional(|text| text.parse().ok(), ADDRESS)
     }
 
-    fn written_text(&self) -> Option<String> {
+    fn raw_text(&self) -> Option<String> {
         match self.value() {
             Some(Value::Text(text)) => Some(text.clone()),
             _ => None,
         }
     }
 
-    fn wrong(&mut self, value: &str, expected: &str) -> Wrong {
+    fn invalid(&mut self, value: &str, expected: &str) -> InvalidValue {
         self.problem(format!("`{}` = {value:?}: expected {expected}", self.name))
     }
 
-    fn problem(&mut self, what: String) -> Wrong {
-        self.written.complain(&self.name, what)
+    fn problem(&mut self, what: String) -> InvalidValue {
+        self.written.report_problem(&self.name, what)
     }
 }
 
 const ADDRESS: &str = "an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"";
 
-impl Written {
+impl RawSettings {
     /// Records a problem at the location where `key` was set. If a repository key is missing, the location is the
     /// header of that repository's section.
-    pub(super) fn complain(&mut self, key: &str, what: String) -> Wrong {
+    pub(super) fn report_problem(&mut self, key: &str, what: String) -> InvalidValue {
         let section = || self.repos.get(key.rsplit_once('.')?.0);
         let origin = self.settings.get(key).map(|setting| &setting.origin).or_else(section).cloned();
-        self.problems.push(Problem { origin: origin.unwrap_or(Origin::Default), what });
-        Wrong
+        self.problems.push(Problem { origin: origin.unwrap_or(Origin::Default), message: what });
+        InvalidValue
     }
 }

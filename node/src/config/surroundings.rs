@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 /// The properties of the machine and the user that affect the configuration.
 #[derive(Debug, Clone)]
-pub struct Surroundings {
+pub struct ProcessEnvironment {
     pub variables: BTreeMap<String, String>,
     pub is_root: bool,
     pub host: String,
@@ -14,15 +14,15 @@ pub struct Surroundings {
 }
 
 /// The default directories, which apply unless the configuration overrides them.
-pub(super) struct Folders {
+pub(super) struct DefaultDirs {
     pub(super) state: PathBuf,
     pub(super) cache: PathBuf,
     pub(super) run: PathBuf,
 }
 
-impl Surroundings {
+impl ProcessEnvironment {
     /// Captures the surroundings of this process. Environment variables that are not valid UTF-8 are ignored.
-    pub fn here() -> Self {
+    pub fn capture() -> Self {
         let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         };
@@ -51,13 +51,13 @@ impl Surroundings {
     pub(super) fn files(&self) -> Vec<PathBuf> {
         let machine = self.root.join("etc/imirror");
         let own = (!self.is_root).then(|| self.xdg("XDG_CONFIG_HOME", ".config"));
-        let found = own.into_iter().chain([machine]).map(|folder| files_in(&folder)).find(|files| !files.is_empty());
+        let found = own.into_iter().chain([machine]).map(|dir| files_in(&dir)).find(|files| !files.is_empty());
         found.unwrap_or_default()
     }
 
     /// Returns the default directories. Those that systemd created for the service take precedence. Otherwise, root and
     /// users with write access get the system directories, and other users get their XDG directories.
-    pub(super) fn folders(&self) -> Folders {
+    pub(super) fn dirs(&self) -> DefaultDirs {
         let systemd = |name: &str| {
             let first = self.variable(name)?.split(':').next()?;
             Some(PathBuf::from(first))
@@ -68,7 +68,7 @@ impl Surroundings {
         };
         let state = || self.xdg("XDG_STATE_HOME", ".local/state");
         let run = || if self.variable("XDG_RUNTIME_DIR").is_some() { self.xdg("XDG_RUNTIME_DIR", "") } else { state() };
-        Folders {
+        DefaultDirs {
             state: systemd("STATE_DIRECTORY").unwrap_or_else(|| machine("var/lib/imirror", &state)),
             cache: systemd("CACHE_DIRECTORY")
                 .unwrap_or_else(|| machine("var/cache/imirror", &|| self.xdg("XDG_CACHE_HOME", ".cache"))),
@@ -78,12 +78,12 @@ impl Surroundings {
 }
 
 /// Returns `imirror.toml` and the sorted `conf.d/*.toml` files in a directory, omitting those that do not exist.
-fn files_in(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder.join("conf.d"));
+fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir.join("conf.d"));
     let mut fragments: Vec<PathBuf> = entries.map(|all| all.flatten().map(|e| e.path()).collect()).unwrap_or_default();
     fragments.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
     fragments.sort();
-    std::iter::once(folder.join("imirror.toml")).chain(fragments).filter(|path| path.exists()).collect()
+    std::iter::once(dir.join("imirror.toml")).chain(fragments).filter(|path| path.exists()).collect()
 }
 
 fn is_writable(path: &Path) -> bool {

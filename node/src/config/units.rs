@@ -10,8 +10,8 @@ use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    AccessLog, AllowedDestination, CacheSize, ClientAddress, ClientNetwork, HostPort, Other, ParentProxy, Secret,
-    Window,
+    AccessLog, AllowedDestination, CacheSize, ClientAddress, ClientNetwork, HostPort, OtherContent, ParentProxy,
+    Secret, Window,
 };
 
 /// The units for sizes. A size is displayed in the first unit that divides it exactly.
@@ -32,7 +32,7 @@ const UNITS: [(&str, u64); 13] = [
 ];
 
 /// The smallest non-zero size that is accepted without a unit. With a smaller number, the unit was probably forgotten.
-const BARE_MIN: u64 = 1000;
+const UNITLESS_MIN: u64 = 1000;
 
 /// Parses a size such as `50GiB`, `1.5 TB`, `1000000` or `0` into bytes.
 pub fn size(text: &str) -> Option<u64> {
@@ -44,7 +44,7 @@ pub fn size(text: &str) -> Option<u64> {
         unit => UNITS.iter().find(|(name, _)| *name == unit)?.1,
     };
     if let Ok(whole) = number.parse::<u64>() {
-        if unit.is_empty() && (1..BARE_MIN).contains(&whole) {
+        if unit.is_empty() && (1..UNITLESS_MIN).contains(&whole) {
             return None;
         }
         return whole.checked_mul(factor);
@@ -55,7 +55,7 @@ pub fn size(text: &str) -> Option<u64> {
 }
 
 /// Formats a size in the largest binary unit that represents it exactly.
-pub fn show_size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     let (unit, factor) = UNITS.into_iter().find(|(_, factor)| bytes.is_multiple_of(*factor)).unwrap_or(("B", 1));
     match bytes {
         0 => "0".into(),
@@ -75,7 +75,7 @@ pub fn cache_size(text: &str) -> Option<CacheSize> {
 }
 
 /// Parses a directory path. A leading `~` is rejected, because it would not be expanded as it is in a shell.
-pub fn folder(text: &str) -> Option<PathBuf> {
+pub fn dir(text: &str) -> Option<PathBuf> {
     (!text.trim().is_empty() && !text.starts_with('~')).then(|| text.into())
 }
 
@@ -108,7 +108,7 @@ pub fn duration(text: &str) -> Option<Duration> {
 }
 
 /// Parses a duration that must be greater than zero.
-pub fn some_duration(text: &str) -> Option<Duration> {
+pub fn nonzero_duration(text: &str) -> Option<Duration> {
     duration(text).filter(|duration| !duration.is_zero())
 }
 
@@ -127,10 +127,10 @@ pub fn mutable_window(text: &str) -> Option<Window> {
 }
 
 /// Parses `freshness.other`, which applies to responses that are neither packages nor metadata.
-pub fn other(text: &str) -> Option<Other> {
+pub fn other(text: &str) -> Option<OtherContent> {
     match text {
-        "pass" => Some(Other::Pass),
-        "rfc9111" => Some(Other::Rfc9111),
+        "pass" => Some(OtherContent::Pass),
+        "rfc9111" => Some(OtherContent::Rfc9111),
         _ => None,
     }
 }
@@ -397,7 +397,7 @@ mod tests {
         #[test]
         fn formatted_size_parses_to_the_same_value(bytes in any::<u64>(), shift in 0_u32..50) {
             let bytes = bytes >> shift << shift.min(20);
-            prop_assert_eq!(size(&show_size(bytes)), Some(bytes));
+            prop_assert_eq!(size(&format_size(bytes)), Some(bytes));
         }
 
         #[test]

@@ -21,7 +21,7 @@ pub enum Algorithm {
 }
 
 /// The algorithms that can be identified by digest length, which is different for each of them.
-const OF_LENGTHS: [Algorithm; 5] =
+const IDENTIFIED_BY_LENGTH: [Algorithm; 5] =
     [Algorithm::Md5, Algorithm::Sha1, Algorithm::Sha256, Algorithm::Sha384, Algorithm::Sha512];
 
 impl Algorithm {
@@ -76,14 +76,14 @@ impl Digest {
     }
 
     /// Parses a hexadecimal digest and infers the algorithm from its length.
-    pub fn by_length(hex: &str) -> Option<Self> {
-        OF_LENGTHS.iter().find_map(|algorithm| Self::from_hex(*algorithm, hex))
+    pub fn from_hex_by_length(hex: &str) -> Option<Self> {
+        IDENTIFIED_BY_LENGTH.iter().find_map(|algorithm| Self::from_hex(*algorithm, hex))
     }
 
-    /// Parses the `sha256:…` form that `Display` produces. Only the algorithms in `OF_LENGTHS` are accepted.
+    /// Parses the `sha256:…` form that `Display` produces. Only the algorithms in `IDENTIFIED_BY_LENGTH` are accepted.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, hex) = text.split_once(':')?;
-        OF_LENGTHS.iter().find(|algorithm| algorithm.name() == name).and_then(|it| Self::from_hex(*it, hex))
+        IDENTIFIED_BY_LENGTH.iter().find(|algorithm| algorithm.name() == name).and_then(|it| Self::from_hex(*it, hex))
     }
 
     /// Returns the cache key for content with this digest, independent of its URL. Returns `None` for MD5 and SHA-1,

@@ -12,14 +12,14 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 
-use super::Parts;
+use super::Components;
 use crate::os::{net, tasks};
-use crate::server::pages::{self, Reader};
+use crate::server::pages::{self, Audience};
 
 pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).with_context(|| {
-            format!("cannot create {}. Choose another path with --socket or IMIRROR_SOCKET", folder.display())
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).with_context(|| {
+            format!("cannot create {}. Choose another path with --socket or IMIRROR_SOCKET", dir.display())
         })?;
     }
     // Another node can be using this socket even if it has different state and cache directories.
@@ -37,21 +37,21 @@ pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     })
 }
 
-pub(super) async fn serve(listener: UnixListener, parts: Arc<Parts>, mut stopping: watch::Receiver<bool>) {
+pub(super) async fn serve(listener: UnixListener, components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             _ = stopping.wait_for(|stop| *stop) => return,
         };
         let Ok((stream, _)) = accepted else { continue };
-        let (parts, mut stopping) = (parts.clone(), stopping.clone());
+        let (components, mut stopping) = (components.clone(), stopping.clone());
         tasks::spawn("control connection", async move {
             let service = service_fn(move |request: Request<Incoming>| {
-                let parts = parts.clone();
+                let components = components.clone();
                 async move {
                     let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
-                    let answer = pages::answer(&*parts, request.method(), path, Reader::Operator).await;
-                    Ok::<_, std::convert::Infallible>(answer.map(Full::new))
+                    let response = pages::respond(&*components, request.method(), path, Audience::Operator).await;
+                    Ok::<_, std::convert::Infallible>(response.map(Full::new))
                 }
             });
             let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);

@@ -18,20 +18,20 @@ use tokio::sync::Semaphore;
 use crate::content::{KeyHash, Url};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
-use crate::upstream::{Patience, Request, Upstreams};
+use crate::upstream::{Request, Timeouts, Upstreams};
 
 /// The length of a week in seconds. Weeks start on Monday at 00:00 UTC, the first of them at `FIRST_MONDAY`.
 const WEEK: u64 = 7 * 24 * 3600;
 const FIRST_MONDAY: u64 = 4 * 24 * 3600;
 
 /// The ages of a machine, in weeks, at which the `N` in `countme=N` increases by one.
-const STEPS: [u64; 3] = [2, 5, 25];
+const AGE_BUCKETS: [u64; 3] = [2, 5, 25];
 
 /// The maximum number of remembered clients. Those that were counted longest ago are dropped first.
-const KNOWN_MAX: usize = 16 * 1024;
+const CLIENTS_MAX: usize = 16 * 1024;
 
 /// The maximum number of concurrent `countme` requests. A client that is skipped is counted on its next request.
-const ASKING_MAX: usize = 4;
+const REQUESTS_MAX: usize = 4;
 
 /// The first and the most recent week in which a client was counted for a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,17 +40,17 @@ struct Weeks {
     last: u64,
 }
 
-type Known = BTreeMap<(IpAddr, KeyHash), Weeks>;
+type CountedClients = BTreeMap<(IpAddr, KeyHash), Weeks>;
 
-pub(super) struct Census {
+pub(super) struct CountmeReporter {
     upstreams: Upstreams,
     clock: Clock,
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<CountedClients>>,
     file: PathBuf,
-    asking: Arc<Semaphore>,
+    requests: Arc<Semaphore>,
 }
 
-impl Census {
+impl CountmeReporter {
     /// Loads the state that an earlier run saved. Blocks on the disk.
     pub(super) fn open(upstreams: Upstreams, file: PathBuf, clock: Clock) -> Self {
         let known = read(&std::fs::read_to_string(&file).unwrap_or_default());
@@ -59,15 +59,15 @@ impl Census {
             clock,
             known: Arc::new(Mutex::new(known)),
             file,
-            asking: Arc::new(Semaphore::new(ASKING_MAX)),
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
         }
     }
 
     /// Counts a dnf client that has requested the top-level metadata of the repository with the mirror list `list`, at
     /// most once per week. The `countme` request runs in the background, so the client is not delayed.
-    pub(super) fn note(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
+    pub(super) fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf(agent)) else { return };
-        let Ok(permit) = self.asking.clone().try_acquire_owned() else { return };
+        let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };
         if self.upstreams.down(list).is_some() {
             return;
         }
@@ -77,7 +77,7 @@ impl Census {
             return;
         }
         let first = before.map_or(week, |weeks| weeks.first);
-        let Some(request) = request(list, step(week - first), agent) else { return };
+        let Some(request) = request(list, age_bucket(week - first), agent) else { return };
         remember(&mut open(&self.known), key, Weeks { first, last: week });
         let (known, upstreams, file) = (self.known.clone(), self.upstreams.clone(), self.file.clone());
         tasks::spawn("countme", async move {
@@ -87,7 +87,7 @@ impl Census {
                 let last = before.map_or(0, |weeks| weeks.last);
                 open(&known).entry(key).and_modify(|weeks| weeks.last = last);
             }
-            let text = written(&open(&known));
+            let text = serialise(&open(&known));
             if let Ok(Err(error)) = tasks::blocking("countme", move || write(&file, &text)).await {
                 tracing::warn!(%error, "cannot save the countme state");
             }
@@ -96,7 +96,7 @@ impl Census {
     }
 }
 
-fn open(known: &Mutex<Known>) -> MutexGuard<'_, Known> {
+fn open(known: &Mutex<CountedClients>) -> MutexGuard<'_, CountedClients> {
     known.lock()
 }
 
@@ -109,21 +109,21 @@ fn week(now: Timestamp) -> u64 {
 }
 
 /// Returns the `countme` value, from 1 to 4, for a machine that has been known for `weeks` weeks.
-fn step(weeks: u64) -> usize {
-    1 + STEPS.iter().filter(|step| weeks >= **step).count()
+fn age_bucket(weeks: u64) -> usize {
+    1 + AGE_BUCKETS.iter().filter(|step| weeks >= **step).count()
 }
 
 fn request(list: &Url, step: usize, agent: &HeaderValue) -> Option<Request> {
     let mark = if list.query().is_some() { '&' } else { '?' };
     let url = list.with_path_and_query(&format!("{}{mark}countme={step}", list.path_and_query())).ok()?;
-    let fields = HeaderMap::from_iter([(USER_AGENT, agent.clone())]);
-    let patience =
-        Patience { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
-    Some(Request { method: Method::GET, url, fields, body: None, patience })
+    let headers = HeaderMap::from_iter([(USER_AGENT, agent.clone())]);
+    let timeout =
+        Timeouts { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
+    Some(Request { method: Method::GET, url, headers, body: None, timeouts: timeout })
 }
 
-fn remember(known: &mut Known, key: (IpAddr, KeyHash), weeks: Weeks) {
-    if known.len() >= KNOWN_MAX && !known.contains_key(&key) {
+fn remember(known: &mut CountedClients, key: (IpAddr, KeyHash), weeks: Weeks) {
+    if known.len() >= CLIENTS_MAX && !known.contains_key(&key) {
         let oldest = known.values().map(|weeks| weeks.last).min();
         known.retain(|_, weeks| Some(weeks.last) != oldest);
     }
@@ -136,21 +136,21 @@ fn write(file: &Path, text: &str) -> std::io::Result<()> {
     std::fs::rename(new, file)
 }
 
-fn written(known: &Known) -> String {
+fn serialise(known: &CountedClients) -> String {
     let line = |((client, list), weeks): (&(IpAddr, KeyHash), &Weeks)| {
         format!("{client} {list:?} {} {}\n", weeks.first, weeks.last)
     };
     known.iter().map(line).collect()
 }
 
-fn read(text: &str) -> Known {
+fn read(text: &str) -> CountedClients {
     let entry = |line: &str| {
         let mut words = line.split(' ');
         let key = (words.next()?.parse().ok()?, KeyHash::from_hex(words.next()?)?);
         let mut week = || words.next()?.parse().ok();
         Some((key, Weeks { first: week()?, last: week()? }))
     };
-    text.lines().filter_map(entry).take(KNOWN_MAX).collect()
+    text.lines().filter_map(entry).take(CLIENTS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn countme_value_grows_with_the_machine_age() {
-        let steps: Vec<_> = [0, 1, 2, 4, 5, 24, 25, 1000].map(step).to_vec();
+        let steps: Vec<_> = [0, 1, 2, 4, 5, 24, 25, 1000].map(age_bucket).to_vec();
         assert_eq!(steps, [1, 1, 2, 2, 3, 3, 4, 4]);
         // This is the last second of Sunday, 20 December 2026. A new week starts one second later.
         let sunday = Timestamp(1_797_811_199_000);
@@ -175,19 +175,19 @@ mod tests {
             ("https://example.org/list", "https://example.org/list?countme=3"),
         ] {
             let request = request(&Url::parse(list).unwrap(), 3, &agent).unwrap();
-            assert_eq!((request.url.as_str(), request.fields.get(USER_AGENT)), (asked, Some(&agent)));
+            assert_eq!((request.url.as_str(), request.headers.get(USER_AGENT)), (asked, Some(&agent)));
         }
     }
 
     #[test]
     fn counted_clients_survive_a_restart_and_are_bounded() {
         let key = |n: u8| (IpAddr::from([192, 0, 2, n]), KeyHash::of(&[n]));
-        let mut known = Known::new();
+        let mut known = CountedClients::new();
         remember(&mut known, key(1), Weeks { first: 1, last: 5 });
         remember(&mut known, key(2), Weeks { first: 2, last: 2 });
-        assert_eq!(read(&written(&known)), known);
-        assert_eq!(read("what\n\0\n1.2.3.4 00 1 2\n"), Known::new());
-        for n in 0..KNOWN_MAX {
+        assert_eq!(read(&serialise(&known)), known);
+        assert_eq!(read("what\n\0\n1.2.3.4 00 1 2\n"), CountedClients::new());
+        for n in 0..CLIENTS_MAX {
             known.insert(
                 (IpAddr::from([10, 0, (n >> 8) as u8, n as u8]), KeyHash::of(b"x")),
                 Weeks { first: 3, last: 3 },

@@ -8,46 +8,51 @@ use parking_lot::Mutex;
 
 use super::peers;
 use crate::os::clock::Timestamp;
-use crate::telemetry::status::Gone;
+use crate::telemetry::status::MissingNode;
 
-const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// The nodes that were seen within the last day, each with the time when it was last seen.
 #[derive(Default)]
-pub(super) struct Departed(Mutex<BTreeMap<NodeId, Seen>>);
+pub(super) struct DepartedNodes(Mutex<BTreeMap<NodeId, LastSeen>>);
 
 #[derive(Debug, Clone)]
-struct Seen {
+struct LastSeen {
     name: String,
     address: String,
     at: Timestamp,
 }
 
-impl Departed {
+impl DepartedNodes {
     /// Records the nodes that are present, and returns those that have disappeared without announcing a shutdown. Call
     /// this every few seconds.
-    pub(super) fn look(
+    pub(super) fn observe(
         &self,
         present: &[MemberStatus],
         has_left: impl Fn(NodeId) -> bool,
         now: Timestamp,
-    ) -> Vec<Gone> {
+    ) -> Vec<MissingNode> {
         let seen = |member: &MemberStatus| {
             let name = peers::name(member);
             let address = member.client_address.map_or_else(String::new, |address| address.to_string());
-            (member.node, Seen { name, address, at: now })
+            (member.node, LastSeen { name, address, at: now })
         };
         self.update(present.iter().map(seen).collect(), has_left, now)
     }
 
-    fn update(&self, present: BTreeMap<NodeId, Seen>, has_left: impl Fn(NodeId) -> bool, now: Timestamp) -> Vec<Gone> {
+    fn update(
+        &self,
+        present: BTreeMap<NodeId, LastSeen>,
+        has_left: impl Fn(NodeId) -> bool,
+        now: Timestamp,
+    ) -> Vec<MissingNode> {
         let mut seen = self.0.lock();
         seen.retain(|node, _| !has_left(*node));
         // A reinstalled machine has a new identity, so drop old entries whose address a present node now uses.
-        seen.retain(|_, it| now.since(it.at) < REMEMBERED && present.values().all(|other| other.address != it.address));
+        seen.retain(|_, it| now.since(it.at) < RETENTION && present.values().all(|other| other.address != it.address));
         seen.extend(present.iter().map(|(node, it)| (*node, it.clone())));
         let is_gone = |node: &NodeId| !present.contains_key(node);
-        let gone = seen.iter().filter(|(node, _)| is_gone(node)).map(|(node, it)| Gone {
+        let gone = seen.iter().filter(|(node, _)| is_gone(node)).map(|(node, it)| MissingNode {
             name: it.name.clone(),
             id: node.to_string(),
             address: it.address.clone(),
@@ -63,11 +68,11 @@ mod tests {
 
     #[test]
     fn failed_node_is_listed_for_one_day() {
-        let departed = Departed::default();
+        let departed = DepartedNodes::default();
         let look = |present: &[(u8, u8)], hour: u64| {
             let at = Timestamp(hour * 3_600_000);
             let seen = |(id, host): &(u8, u8)| {
-                (NodeId([*id; 16]), Seen { name: format!("lab{id}"), address: format!("192.0.2.{host}:3142"), at })
+                (NodeId([*id; 16]), LastSeen { name: format!("lab{id}"), address: format!("192.0.2.{host}:3142"), at })
             };
             let gone = departed.update(present.iter().map(seen).collect(), |node| node == NodeId([9; 16]), at);
             gone.into_iter().map(|it| (it.name, it.seconds / 3600)).collect::<Vec<_>>()

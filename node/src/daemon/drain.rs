@@ -16,7 +16,7 @@ use crate::content::KeyHash;
 use crate::fetch::Downloads;
 use crate::os::tasks;
 use crate::store::Store;
-use crate::telemetry::status::Drain;
+use crate::telemetry::status::DrainProgress;
 
 /// The maximum number of objects that are offered to peers concurrently.
 const OFFERED_MAX: usize = 32;
@@ -26,10 +26,10 @@ const ARRIVED_MAX: usize = 256 * 1024;
 
 /// The state of the drain, if one is in progress.
 #[derive(Clone, Default)]
-pub(super) struct Leaving(Arc<Mutex<Option<UnderWay>>>);
+pub(super) struct DrainState(Arc<Mutex<Option<ActiveDrain>>>);
 
-struct UnderWay {
-    so_far: Drain,
+struct ActiveDrain {
+    progress: DrainProgress,
     work: AbortHandle,
     /// The objects that were cached after the drain started. The scan of the store skips them, so that none is counted
     /// twice.
@@ -37,49 +37,49 @@ struct UnderWay {
     arrivals: mpsc::UnboundedSender<KeyHash>,
 }
 
-impl Leaving {
+impl DrainState {
     /// Starts a drain unless one is already in progress, and returns its progress.
-    pub(super) fn begin(&self, store: &Store, downloads: &Downloads, site: &Site) -> Drain {
+    pub(super) fn begin(&self, store: &Store, downloads: &Downloads, site: &Site) -> DrainProgress {
         let mut state = self.state();
-        if let Some(under_way) = &*state {
-            return under_way.so_far;
+        if let Some(in_progress) = &*state {
+            return in_progress.progress;
         }
         site.drain(true);
-        let so_far = Drain { objects_total: store.usage().objects, ..Drain::default() };
+        let progress = DrainProgress { objects_total: store.usage().objects, ..DrainProgress::default() };
         let (arrivals, arriving) = mpsc::unbounded_channel();
         let work = self.clone().hand_over(store.clone(), downloads.clone(), site.clone(), arriving);
         let work = tasks::spawn("drain", work).abort_handle();
-        *state = Some(UnderWay { so_far, work, arrived: BTreeSet::new(), arrivals });
-        so_far
+        *state = Some(ActiveDrain { progress, work, arrived: BTreeSet::new(), arrivals });
+        progress
     }
 
     /// Returns the progress of the drain, or `None` if the node is not draining.
-    pub(super) fn so_far(&self) -> Option<Drain> {
-        self.state().as_ref().map(|under_way| under_way.so_far)
+    pub(super) fn progress(&self) -> Option<DrainProgress> {
+        self.state().as_ref().map(|in_progress| in_progress.progress)
     }
 
     /// Cancels the drain.
-    pub(super) fn end(&self, site: &Site) {
-        if let Some(under_way) = self.state().take() {
-            under_way.work.abort();
+    pub(super) fn cancel(&self, site: &Site) {
+        if let Some(in_progress) = self.state().take() {
+            in_progress.work.abort();
             site.drain(false);
         }
     }
 
     /// Queues a newly cached object for handover if the node is draining.
-    pub(super) fn arrived(&self, key: KeyHash) {
-        if let Some(under_way) = &mut *self.state()
-            && under_way.arrived.len() < ARRIVED_MAX
-            && under_way.arrived.insert(key)
+    pub(super) fn queue_new_object(&self, key: KeyHash) {
+        if let Some(in_progress) = &mut *self.state()
+            && in_progress.arrived.len() < ARRIVED_MAX
+            && in_progress.arrived.insert(key)
         {
-            under_way.so_far.objects_total += 1;
+            in_progress.progress.objects_total += 1;
             // Sending fails only if the drain task has ended.
-            let _ = under_way.arrivals.send(key);
+            let _ = in_progress.arrivals.send(key);
         }
     }
 
     fn has_arrived(&self, key: &KeyHash) -> bool {
-        self.state().as_ref().is_some_and(|under_way| under_way.arrived.contains(key))
+        self.state().as_ref().is_some_and(|in_progress| in_progress.arrived.contains(key))
     }
 
     /// Offers all cached objects to peers, then waits for the downloads in progress and offers those too. At that point
@@ -120,14 +120,14 @@ impl Leaving {
         let (found, keys) = mpsc::channel(OFFERED_MAX);
         let leaving = self.clone();
         tasks::blocking("what is stored", move || {
-            let told = store.each(|entry| {
-                if entry.class.is_ours() && !leaving.has_arrived(&entry.key) {
+            let walked = store.each(|entry| {
+                if entry.class.is_repository_content() && !leaving.has_arrived(&entry.key) {
                     // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not
                     // take long.
                     let _ = found.blocking_send(entry.key);
                 }
             });
-            if let Err(fault) = told {
+            if let Err(fault) = walked {
                 tracing::error!(%fault, "the drain could not offer all cached files to other nodes");
             }
         });
@@ -135,48 +135,48 @@ impl Leaving {
     }
 
     fn finish(&self) {
-        if let Some(under_way) = self.state().as_mut().filter(|under_way| !under_way.so_far.finished) {
-            under_way.so_far.finished = true;
+        if let Some(in_progress) = self.state().as_mut().filter(|in_progress| !in_progress.progress.finished) {
+            in_progress.progress.finished = true;
             tracing::info!(
-                handed = under_way.so_far.handed,
-                left = under_way.so_far.left,
+                handed = in_progress.progress.handed,
+                left = in_progress.progress.left,
                 "this node can be stopped now"
             );
         }
     }
 
-    fn count(&self, offered: Offered) {
-        if let Some(under_way) = &mut *self.state() {
-            let so_far = &mut under_way.so_far;
-            so_far.objects += 1;
+    fn count(&self, offered: OfferOutcome) {
+        if let Some(in_progress) = &mut *self.state() {
+            let progress = &mut in_progress.progress;
+            progress.objects += 1;
             // An object with several keys is counted once per key, so the count can exceed the initial total.
-            so_far.objects_total = so_far.objects_total.max(so_far.objects);
-            so_far.handed += u64::from(offered == Offered::Taken);
-            so_far.left += u64::from(offered == Offered::Left);
+            progress.objects_total = progress.objects_total.max(progress.objects);
+            progress.handed += u64::from(offered == OfferOutcome::Taken);
+            progress.left += u64::from(offered == OfferOutcome::Left);
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, Option<UnderWay>> {
+    fn state(&self) -> MutexGuard<'_, Option<ActiveDrain>> {
         self.0.lock()
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Offered {
+enum OfferOutcome {
     /// A peer already has a copy.
-    Needless,
+    NotNeeded,
     Taken,
     Left,
 }
 
-async fn offer(site: &Site, key: KeyHash) -> Offered {
+async fn offer(site: &Site, key: KeyHash) -> OfferOutcome {
     if site.copies_elsewhere(&key) > 0 {
-        return Offered::Needless;
+        return OfferOutcome::NotNeeded;
     }
     match site.offer(&key).await {
-        Some(_) => Offered::Taken,
+        Some(_) => OfferOutcome::Taken,
         // A peer may have copied the object for another reason in the meantime.
-        None if site.copies_elsewhere(&key) > 0 => Offered::Needless,
-        None => Offered::Left,
+        None if site.copies_elsewhere(&key) > 0 => OfferOutcome::NotNeeded,
+        None => OfferOutcome::Left,
     }
 }

@@ -22,24 +22,24 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
-use crate::repository::{Attempts, Configured, Repository};
-use crate::upstream::{Patience, Request, Upstreams};
+use crate::repository::{Attempts, KnownRepositories, Repository};
+use crate::upstream::{Request, Timeouts, Upstreams};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
 const DOCUMENT_MAX: usize = 1024 * 1024;
 
-const REFRESHED_EVERY: Duration = Duration::from_secs(3600);
-const TRIED_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The interval between checks for mirror lists that are due for a refresh.
-const LOOKED_AT_EVERY: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A mirror list that no client has used for this long is no longer refreshed automatically.
-const USED_FOR: Duration = Duration::from_secs(24 * 3600);
+const IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The maximum age of the metalink digests served to a client while upstream is reachable. They must be recent, because
 /// the client verifies its next download against them.
-const DIGESTS_FRESH: Duration = Duration::from_secs(60);
+const DIGESTS_AGE_MAX: Duration = Duration::from_secs(60);
 const DIGESTS_WAIT: Duration = Duration::from_secs(5);
 
 /// How long startup waits for the mirror lists of configured repositories that have no mirrors yet.
@@ -48,26 +48,26 @@ const FIRST_WAIT: Duration = Duration::from_secs(5);
 /// How long a client waits for a mirror list that has not been fetched before. This is shorter than the timeouts of
 /// package managers.
 const UNKNOWN_WAIT: Duration = Duration::from_secs(25);
-const UNKNOWN_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const UNKNOWN_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The prefixes of the header lines in a saved mirror list. The remaining lines contain one mirror each, which is
 /// compatible with the format of older versions.
-const OF_LIST: &str = "#list ";
-const OF_ROOT: &str = "#root ";
+const LIST_PREFIX: &str = "#list ";
+const ROOT_PREFIX: &str = "#root ";
 
 pub(super) struct Metalinks {
-    repos: Arc<Configured>,
+    repos: Arc<KnownRepositories>,
     upstreams: Upstreams,
     /// The directory for saved mirror lists, with one file per list.
-    folder: PathBuf,
+    dir: PathBuf,
     /// Signals the background task to refresh all mirror lists immediately.
     hurry: watch::Sender<()>,
     clock: Clock,
 }
 
 impl Metalinks {
-    pub(super) fn new(repos: Arc<Configured>, upstreams: Upstreams, folder: PathBuf, clock: Clock) -> Arc<Self> {
-        Arc::new(Self { repos, upstreams, folder, hurry: watch::Sender::default(), clock })
+    pub(super) fn new(repos: Arc<KnownRepositories>, upstreams: Upstreams, dir: PathBuf, clock: Clock) -> Arc<Self> {
+        Arc::new(Self { repos, upstreams, dir, hurry: watch::Sender::default(), clock })
     }
 
     /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `FIRST_WAIT` for
@@ -78,7 +78,7 @@ impl Metalinks {
         let begun = self.renew_all(|repo, attempts| repo.name().is_some() || is_due(attempts, now));
         let waited_for = begun.into_iter().filter(|(repo, _)| repo.name().is_some() && repo.mirrors().is_empty());
         let _ = tokio::time::timeout(FIRST_WAIT, join_all(waited_for.map(|(_, renewal)| renewal))).await;
-        tasks::spawn("lists of mirrors", self.clone().keep());
+        tasks::spawn("lists of mirrors", self.clone().refresh_periodically());
     }
 
     /// Triggers an immediate refresh of all mirror lists.
@@ -86,16 +86,16 @@ impl Metalinks {
         self.hurry.send_replace(());
     }
 
-    async fn keep(self: Arc<Self>) {
+    async fn refresh_periodically(self: Arc<Self>) {
         let mut hurry = self.hurry.subscribe();
         loop {
             let is_told = tokio::select! {
-                () = tokio::time::sleep(LOOKED_AT_EVERY) => false,
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
                 _ = hurry.changed() => true,
             };
             let now = self.clock.now();
             self.renew_all(|repo, attempts| {
-                let is_used = repo.name().is_some() || now.since(repo.used_at()) < USED_FOR;
+                let is_used = repo.name().is_some() || now.since(repo.used_at()) < IDLE_MAX;
                 is_told || is_used && is_due(attempts, now)
             });
         }
@@ -107,7 +107,7 @@ impl Metalinks {
         is_wanted: impl Fn(&Repository, Attempts) -> bool,
     ) -> Vec<(Arc<Repository>, JoinHandle<()>)> {
         let is_wanted = |repo: &Arc<Repository>| repo.attempts.try_lock().is_ok_and(|tried| is_wanted(repo, *tried));
-        let wanted = self.repos.with_lists().into_iter().filter(is_wanted);
+        let wanted = self.repos.with_mirror_lists().into_iter().filter(is_wanted);
         let begin = |repo: Arc<Repository>| {
             let (lists, renewed) = (self.clone(), repo.clone());
             (repo, tasks::spawn("list of mirrors", async move { lists.renew(&renewed, Duration::ZERO).await }))
@@ -123,24 +123,24 @@ impl Metalinks {
     pub(super) async fn follow(self: &Arc<Self>, list: &Url) -> Result<Arc<Repository>, Fault> {
         let repo = self.repos.follow(list, self.clock.now())?;
         if repo.mirrors().is_empty() {
-            self.wait_for(&repo, UNKNOWN_AGAIN_AFTER, UNKNOWN_WAIT).await;
+            self.wait_for(&repo, UNKNOWN_RETRY_DELAY, UNKNOWN_WAIT).await;
         }
         Ok(repo)
     }
 
-    /// Refreshes a mirror list unless that was attempted within `DIGESTS_FRESH`. If the refresh takes longer than
+    /// Refreshes a mirror list unless that was attempted within `DIGESTS_AGE_MAX`. If the refresh takes longer than
     /// `DIGESTS_WAIT`, the caller continues with the previous list.
-    pub(super) async fn freshen(self: &Arc<Self>, repo: &Arc<Repository>) {
+    pub(super) async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<Repository>) {
         if repo.list().is_some_and(|list| self.upstreams.down(list).is_none()) {
-            self.wait_for(repo, DIGESTS_FRESH, DIGESTS_WAIT).await;
+            self.wait_for(repo, DIGESTS_AGE_MAX, DIGESTS_WAIT).await;
         }
     }
 
-    async fn wait_for(self: &Arc<Self>, repo: &Arc<Repository>, unless_within: Duration, patience: Duration) {
+    async fn wait_for(self: &Arc<Self>, repo: &Arc<Repository>, unless_within: Duration, timeout: Duration) {
         let (lists, repo) = (self.clone(), repo.clone());
         let renewal = async move { lists.renew(&repo, unless_within).await };
         // The download continues after this client stops waiting, because other clients need the list too.
-        let _ = tokio::time::timeout(patience, tasks::see_through("list of mirrors", renewal)).await;
+        let _ = tokio::time::timeout(timeout, tasks::run_to_completion("list of mirrors", renewal)).await;
     }
 
     /// Fetches a repository's mirror list, unless the last attempt was less than `unless_within` ago.
@@ -157,32 +157,32 @@ impl Metalinks {
                 tracing::debug!(%url, mirrors = list.mirrors.len(), "downloaded the mirror list");
                 attempts.failures = 0;
                 self.save(url, &list).await;
-                repo.use_list(list);
+                repo.set_mirror_list(list);
             }
             Err(fault) => {
                 tracing::warn!(%url, %fault, "cannot download the mirror list; keeping the previous one");
                 attempts.failures = attempts.failures.saturating_add(1);
-                repo.lacks_list(fault);
+                repo.record_list_error(fault);
             }
         }
     }
 
     async fn fetch(&self, url: &Url) -> Result<MirrorList, Fault> {
-        let mut fields = HeaderMap::new();
-        fields.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
-        fields
+        let mut headers = HeaderMap::new();
+        headers.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
+        headers
             .insert(ACCEPT, HeaderValue::from_static("application/metalink4+xml, application/metalink+xml, */*;q=0.5"));
-        fields.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        fields.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
-        let patience =
-            Patience { connect: Duration::from_secs(5), head: Duration::from_secs(25), stall: Duration::from_secs(5) };
-        let request = Request { method: Method::GET, url: url.clone(), fields, body: None, patience };
-        let mut answer = self.upstreams.fetch(request).await?;
-        let host: Arc<str> = answer.url.authority().into();
-        if answer.status != StatusCode::OK {
-            return Err(Fault::status(&host, answer.status, &answer.fields));
+        headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
+        let timeout =
+            Timeouts { connect: Duration::from_secs(5), head: Duration::from_secs(25), stall: Duration::from_secs(5) };
+        let request = Request { method: Method::GET, url: url.clone(), headers, body: None, timeouts: timeout };
+        let mut response = self.upstreams.fetch(request).await?;
+        let host: Arc<str> = response.url.authority().into();
+        if response.status != StatusCode::OK {
+            return Err(Fault::status(&host, response.status, &response.headers));
         }
-        let (document, end) = answer.body.read(DOCUMENT_MAX).await;
+        let (document, end) = response.body.read(DOCUMENT_MAX).await;
         end?;
         metalink::read(&document).map_err(|e| {
             let detail = format!("invalid mirror list: {e}").into();
@@ -192,30 +192,30 @@ impl Metalinks {
 
     /// Loads the mirror lists that an earlier run saved.
     async fn load(&self) {
-        let folder = self.folder.clone();
-        let Ok(kept) = tasks::blocking("load lists of mirrors", move || kept_in(&folder)).await else { return };
-        let configured = self.repos.with_lists();
-        for Kept { name, text, at } in kept {
-            let (url, list) = read_kept(&text);
+        let dir = self.dir.clone();
+        let Ok(kept) = tasks::blocking("load lists of mirrors", move || saved_lists(&dir)).await else { return };
+        let configured = self.repos.with_mirror_lists();
+        for SavedList { name, text, at } in kept {
+            let (url, list) = parse_saved(&text);
             // Match by file name first, because older versions did not save the URL of the list.
             let is_its = |repo: &&Arc<Repository>| repo.list().is_some_and(|list| file_name(list) == name);
             let repo = configured.iter().find(is_its).cloned();
             if let Some(repo) = repo.or_else(|| self.repos.follow(&url?, at).ok()) {
-                repo.use_list(list);
+                repo.set_mirror_list(list);
                 repo.attempts.lock().await.last = Some(at);
             }
         }
     }
 
     async fn save(&self, url: &Url, list: &MirrorList) {
-        let (folder, name, text) = (self.folder.clone(), file_name(url), kept(url, list));
-        let known = self.repos.with_lists().iter().filter_map(|repo| Some(file_name(repo.list()?))).collect();
+        let (dir, name, text) = (self.dir.clone(), file_name(url), serialise(url, list));
+        let known = self.repos.with_mirror_lists().iter().filter_map(|repo| Some(file_name(repo.list()?))).collect();
         let written = tasks::blocking("save mirrors", move || {
-            std::fs::create_dir_all(&folder)?;
-            let new = folder.join(&name).with_extension("new");
+            std::fs::create_dir_all(&dir)?;
+            let new = dir.join(&name).with_extension("new");
             std::fs::write(&new, text)?;
-            std::fs::rename(new, folder.join(name))?;
-            sweep(&folder, &known)
+            std::fs::rename(new, dir.join(name))?;
+            sweep(&dir, &known)
         });
         if let Ok(Err(error)) = written.await {
             tracing::warn!(%error, "cannot save the mirror list for the next start");
@@ -230,40 +230,40 @@ fn file_name(list: &Url) -> String {
 }
 
 /// Serialises a mirror list into its on-disk format.
-fn kept(url: &Url, list: &MirrorList) -> String {
+fn serialise(url: &Url, list: &MirrorList) -> String {
     let root = list.root.as_ref().and_then(|root| serde_json::to_string(root).ok());
-    let root = root.map(|root| format!("{OF_ROOT}{root}\n")).unwrap_or_default();
+    let root = root.map(|root| format!("{ROOT_PREFIX}{root}\n")).unwrap_or_default();
     let mirrors: String = list.mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
-    format!("{OF_LIST}{url}\n{root}{mirrors}")
+    format!("{LIST_PREFIX}{url}\n{root}{mirrors}")
 }
 
-fn read_kept(text: &str) -> (Option<Url>, MirrorList) {
-    let said = |what: &str| text.lines().find_map(|line| line.strip_prefix(what));
+fn parse_saved(text: &str) -> (Option<Url>, MirrorList) {
+    let said = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix));
     let mirrors = text.lines().filter_map(|line| Url::parse(line).ok()).take(metalink::MIRRORS_MAX).collect();
-    let root = said(OF_ROOT).and_then(|root| serde_json::from_str(root).ok());
-    (said(OF_LIST).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, root })
+    let root = said(ROOT_PREFIX).and_then(|root| serde_json::from_str(root).ok());
+    (said(LIST_PREFIX).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, root })
 }
 
 /// A mirror list file that an earlier run saved.
-struct Kept {
+struct SavedList {
     name: String,
     text: String,
     /// The modification time of the file.
     at: Timestamp,
 }
 
-fn kept_in(folder: &Path) -> Vec<Kept> {
+fn saved_lists(dir: &Path) -> Vec<SavedList> {
     let read = |file: DirEntry| {
         let about = file.metadata().ok().filter(|about| about.is_file() && about.len() <= DOCUMENT_MAX as u64)?;
         let (name, text) = (file.file_name().into_string().ok()?, std::fs::read_to_string(file.path()).ok()?);
-        Some(Kept { name, text, at: Timestamp::from_system_time(about.modified().ok()?) })
+        Some(SavedList { name, text, at: Timestamp::from_system_time(about.modified().ok()?) })
     };
-    std::fs::read_dir(folder).into_iter().flatten().flatten().filter_map(read).collect()
+    std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
 }
 
 /// Deletes the saved mirror lists that are not in `known`.
-fn sweep(folder: &Path, known: &BTreeSet<String>) -> io::Result<()> {
-    for file in std::fs::read_dir(folder)?.flatten() {
+fn sweep(dir: &Path, known: &BTreeSet<String>) -> io::Result<()> {
+    for file in std::fs::read_dir(dir)?.flatten() {
         if !file.file_name().to_str().is_some_and(|name| known.contains(name) || name.ends_with(".new")) {
             std::fs::remove_file(file.path())?;
         }
@@ -272,14 +272,14 @@ fn sweep(folder: &Path, known: &BTreeSet<String>) -> io::Result<()> {
 }
 
 fn is_due(attempts: Attempts, now: Timestamp) -> bool {
-    attempts.last.is_none_or(|last| now.since(last) >= pause(attempts.failures))
+    attempts.last.is_none_or(|last| now.since(last) >= refresh_delay(attempts.failures))
 }
 
 /// Returns the delay before the next refresh, given the number of consecutive failures.
-fn pause(failures: u32) -> Duration {
+fn refresh_delay(failures: u32) -> Duration {
     match failures {
-        0 => REFRESHED_EVERY,
-        _ => TRIED_AGAIN_AFTER.saturating_mul(1 << (failures - 1).min(8)).min(REFRESHED_EVERY),
+        0 => REFRESH_INTERVAL,
+        _ => RETRY_DELAY.saturating_mul(1 << (failures - 1).min(8)).min(REFRESH_INTERVAL),
     }
 }
 
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn failed_refresh_is_retried_with_exponential_backoff() {
-        let seconds: Vec<u64> = [0, 1, 2, 3, 6, 7, 8, 100, u32::MAX].map(|n| pause(n).as_secs()).to_vec();
+        let seconds: Vec<u64> = [0, 1, 2, 3, 6, 7, 8, 100, u32::MAX].map(|n| refresh_delay(n).as_secs()).to_vec();
         assert_eq!(seconds, [3600, 60, 120, 240, 1920, 3600, 3600, 3600, 3600]);
     }
 
@@ -303,11 +303,11 @@ mod tests {
         let root = Some(metalink::Root { current: version.clone(), older: vec![version] });
         for root in [root, None] {
             let read = MirrorList { mirrors: mirrors.clone(), root };
-            assert_eq!(read_kept(&kept(&list, &read)), (Some(list.clone()), read));
+            assert_eq!(parse_saved(&serialise(&list, &read)), (Some(list.clone()), read));
         }
         // A file from an older version and a corrupt file must both be handled.
         let earlier = "https://one.example.org/lab\nhttp://two.example.org/\n";
-        assert_eq!(read_kept(earlier), (None, MirrorList { mirrors, root: None }));
-        assert_eq!(read_kept("#list x\n#root {\n\0"), (None, MirrorList::default()));
+        assert_eq!(parse_saved(earlier), (None, MirrorList { mirrors, root: None }));
+        assert_eq!(parse_saved("#list x\n#root {\n\0"), (None, MirrorList::default()));
     }
 }

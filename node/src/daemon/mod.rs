@@ -1,18 +1,18 @@
 //! The daemon. This is the only module that knows all components. It wires them together, owns their tasks and shuts
 //! them down in order.
 
+mod components;
 mod control;
 mod countme;
 mod departed;
 mod drain;
 mod metalinks;
-mod names;
 mod operations;
-mod parts;
 mod peers;
 mod recorder;
 mod service;
 mod site_reports;
+mod statistics;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -29,13 +29,13 @@ use crate::config::Config;
 use crate::os::{net, tasks};
 use crate::server::client::ClientService;
 use crate::server::front::Front;
-use crate::server::redirected::Hosts;
+use crate::server::redirected::ProbedHosts;
 use crate::squid::responder;
-use parts::Parts;
-use peers::Duties;
+use components::Components;
+use peers::NodeHost;
 
 /// The grace period for responses that are in progress when the node is told to stop.
-const FAREWELL: Duration = Duration::from_secs(10);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
 /// The number of hours in the web UI's traffic table.
 const HOURS_SHOWN: usize = 24;
@@ -44,10 +44,10 @@ const HOURS_SHOWN: usize = 24;
 pub fn run(config: Config) -> anyhow::Result<()> {
     let inherited = net::inherited_tcp().context("the socket passed by systemd is not a listening TCP socket")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("imirror").build()?;
-    let ran = runtime.block_on(serve(config, inherited));
+    let result = runtime.block_on(serve(config, inherited));
     // Do not wait for open tunnels, or for reads that are stuck on a failing disk.
     runtime.shutdown_timeout(Duration::from_secs(1));
-    ran
+    result
 }
 
 async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> anyhow::Result<()> {
@@ -57,67 +57,68 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     let icp = config.icp.listen.map(|address| Ok::<_, anyhow::Error>((address, listen_icp(address)?))).transpose()?;
     let front = config.central_proxy.listen.map(listen_for_central_proxy).transpose()?;
     refuse_own_proxy(&config)?;
-    let parts = Parts::assemble(config, listener.local_addr()?, file_limit).await?;
-    let socket = control::listen(&parts.config.socket)?;
+    let components = Components::assemble(config, listener.local_addr()?, file_limit).await?;
+    let socket = control::listen(&components.config.socket)?;
     let (stop, stopping) = watch::channel(false);
     let door = Arc::new(ClientService {
-        proxy: parts.proxy.clone(),
-        repos: parts.repos.clone(),
-        clients: parts.config.clients.clone(),
-        telemetry: parts.telemetry.clone(),
-        operations: parts.clone(),
-        name: parts.config.name.clone(),
-        clock: parts.clock.clone(),
-        hosts: Hosts::default(),
+        proxy: components.proxy.clone(),
+        repos: components.repos.clone(),
+        clients: components.config.clients.clone(),
+        telemetry: components.telemetry.clone(),
+        operations: components.clone(),
+        name: components.config.name.clone(),
+        clock: components.clock.clone(),
+        hosts: ProbedHosts::default(),
         read_ahead: Default::default(),
     });
-    let front = front.zip(Front::new(door.clone(), &parts.config.central_proxy));
+    let front = front.zip(Front::new(door.clone(), &components.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));
-    let (metalinks, until) = (parts.metalinks.clone(), stopping.clone());
+    let (metalinks, until) = (components.metalinks.clone(), stopping.clone());
     let clients = tasks::spawn("clients", async move {
         metalinks.start().await;
         tokio::join!(door.serve(listener, until), OptionFuture::from(front));
     });
-    tasks::spawn("control", control::serve(socket, parts.clone(), stopping.clone()));
+    tasks::spawn("control", control::serve(socket, components.clone(), stopping.clone()));
     if let Some((address, socket)) = icp {
         tracing::info!("listening for ICP queries on {address}");
-        tasks::spawn("icp", parts.responder().serve(socket, stopping.clone()));
+        tasks::spawn("icp", components.responder().serve(socket, stopping.clone()));
     }
-    tasks::spawn("idle", parts.proxy.handles().upstreams.clone().close_idle());
-    let store = parts.proxy.handles().store.clone();
-    let (site, generations, leaving) = (parts.site.clone(), parts.generations.clone(), parts.leaving.clone());
-    store.set_watcher(Arc::new(peers::Watch { site, generations, leaving }));
-    parts.recall_names().await;
+    tasks::spawn("idle", components.proxy.handles().upstreams.clone().close_idle());
+    let store = components.proxy.handles().store.clone();
+    let (site, generations, leaving) =
+        (components.site.clone(), components.generations.clone(), components.drain.clone());
+    store.set_watcher(Arc::new(peers::StoreWatcher { site, generations, drain: leaving }));
+    components.restore_statistics().await;
     tasks::blocking("reconcile", move || {
-        if let Err(fault) = store.tell_all() {
+        if let Err(fault) = store.report_all_entries() {
             tracing::warn!(%fault, "cannot announce all cached files to the other nodes");
         }
         store.reconcile();
     });
-    if let Err(why) = parts.proxy.handles().upstreams.load_roots().await {
+    if let Err(why) = components.proxy.handles().upstreams.load_roots().await {
         tracing::warn!("downloads over HTTPS will fail: {why}");
     }
-    parts.site.start(Arc::new(Duties::new(&parts)), parts.wanted());
-    tasks::spawn("recorder", recorder::keep(parts.clone(), stopping));
-    tasks::spawn("helper", parts.helper.clone().run());
-    if !parts.greet() {
-        tasks::spawn("greeting", parts.clone().greet_later());
+    components.site.start(Arc::new(NodeHost::new(&components)), components.discovery_options());
+    tasks::spawn("recorder", recorder::record_periodically(components.clone(), stopping));
+    tasks::spawn("helper", components.prefetcher.clone().run());
+    if !components.log_instructions() {
+        tasks::spawn("greeting", components.clone().log_instructions_later());
     }
     service::ready();
-    let told = parts.clone();
-    tasks::spawn("service manager", service::keep_told(move || told.in_a_line()));
+    let notifier = components.clone();
+    tasks::spawn("service manager", service::notify_periodically(move || notifier.status_line()));
 
-    signals.stop(&parts).await;
+    signals.stop(&components).await;
     service::stopping();
-    tracing::info!("stopping: waiting up to {} s for responses in progress to finish", FAREWELL.as_secs());
+    tracing::info!("stopping: waiting up to {} s for responses in progress to finish", SHUTDOWN_GRACE.as_secs());
     stop.send_replace(true);
     // Event streams never end on their own, so close them instead of waiting for the grace period.
-    parts.events.close();
+    components.events.close();
     tokio::select! {
-        _ = tokio::time::timeout(FAREWELL, clients) => {}
-        () = signals.stop(&parts) => tracing::info!("stopping now: received a second signal"),
+        _ = tokio::time::timeout(SHUTDOWN_GRACE, clients) => {}
+        () = signals.stop(&components) => tracing::info!("stopping now: received a second signal"),
     }
-    parts.farewell().await;
+    components.shut_down().await;
     Ok(())
 }
 
@@ -191,16 +192,16 @@ impl Signals {
 
     /// Waits for the next SIGTERM or SIGINT. Meanwhile, each SIGHUP reopens the access log and refreshes the mirror
     /// lists.
-    async fn stop(&mut self, parts: &Parts) {
+    async fn stop(&mut self, components: &Components) {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return,
                 _ = self.interrupt.recv() => return,
                 _ = self.hang_up.recv() => {
-                    if let Some(log) = parts.telemetry.access_log() {
+                    if let Some(log) = components.telemetry.access_log() {
                         log.reopen();
                     }
-                    parts.metalinks.refresh();
+                    components.metalinks.refresh();
                 }
             }
         }

@@ -9,45 +9,46 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Uri};
 use imirror_protocol::NodeId;
 
-use super::{Parts, peers};
+use super::{Components, peers};
 use crate::content::{KeyHash, Url};
-use crate::family::called;
+use crate::family::package_name;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
-use crate::proxy::target::{Target, names_nothing, parse_target};
+use crate::proxy::target::{Target, parse_target, unknown_path};
 use crate::repository::Repository;
 use crate::repository::metalink::Version;
 use crate::server::events::Events;
 use crate::server::pages::Operations;
 use crate::squid::store_id;
 use crate::store::{Entry, VerifyReport};
-use crate::telemetry::history::{Series, Span, Sums};
+use crate::telemetry::history::{Series, Span, TrafficTotals};
 use crate::telemetry::metrics;
-use crate::telemetry::private::Hide;
+use crate::telemetry::redaction::Hide;
 use crate::telemetry::status::{
-    self, Cache, Drain, Health, Lookup, Node, Popular, Purged, Repo, Status, StoredObject, Verify, Why,
+    self, Cache, DrainProgress, Explanation, Health, Lookup, Node, PopularPackage, PurgeSummary, Repo, Status,
+    StoredObject, VerifyProgress,
 };
-pub(super) use why::Known;
+pub(super) use why::FileHistory;
 
 /// The maximum number of refused clients in the suggested `allow` configuration line.
-const PERMITTED_AT_ONCE: usize = 8;
+const SUGGESTED_CLIENTS_MAX: usize = 8;
 
 /// The number of popular packages that the status lists.
 const POPULAR_SHOWN: usize = 20;
 
-impl Operations for Parts {
+impl Operations for Components {
     fn status(&self) -> Status {
         let usage = self.proxy.handles().store.usage();
         let shares = self.proxy.handles().store.shares().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.address();
         let traffic = self.telemetry.traffic();
         // Update this node's history first, because the site totals below include it.
-        let history = self.recorder.kept(self.clock.wall(), &traffic);
+        let history = self.recorder.totals(self.clock.wall(), &traffic);
         let popular = self.site.popular(POPULAR_SHOWN).into_iter();
         let refused = self.telemetry.refused_clients();
         let strangers: Vec<IpAddr> =
-            refused.iter().take(PERMITTED_AT_ONCE).filter_map(|it| it.name.parse().ok()).collect();
+            refused.iter().take(SUGGESTED_CLIENTS_MAX).filter_map(|it| it.name.parse().ok()).collect();
         let permit = if strangers.is_empty() { String::new() } else { self.config.clients.with(strangers) };
         let configured = self.config.repos.iter().map(|(name, repo)| Repo {
             name: name.clone(),
@@ -78,13 +79,15 @@ impl Operations for Parts {
                 objects: usage.objects,
                 bytes: usage.bytes,
                 limit_bytes: usage.limit_bytes,
-                shares: shares.map(|(share, bytes)| (share.word().to_owned(), bytes)).collect(),
+                shares: shares.map(|(share, bytes)| (share.label().to_owned(), bytes)).collect(),
             },
             traffic,
             downloads: self.proxy.handles().downloads.status(self.clock.now()),
-            popular: popular.map(|it| Popular { name: it.name, demand: it.demand, copies: it.copies as u64 }).collect(),
+            popular: popular
+                .map(|it| PopularPackage { name: it.name, demand: it.demand, copies: it.copies as u64 })
+                .collect(),
             repos,
-            helper: self.helper.status(),
+            helper: self.prefetcher.status(),
             history,
             errors: self.telemetry.failures(),
             servers: self.telemetry.servers(),
@@ -114,20 +117,20 @@ impl Operations for Parts {
         self.clock.now()
     }
 
-    fn look(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.look_at_site())
+    fn refresh_site_reports(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.refresh_reports())
     }
 
     fn series(&self, span: Span) -> BoxFuture<'_, Series> {
-        Box::pin(self.series_of_site(span))
+        Box::pin(self.site_series(span))
     }
 
     fn recent(&self) -> Series {
-        self.recent_of_site()
+        self.site_recent()
     }
 
-    fn hours(&self) -> Vec<(Timestamp, Sums)> {
-        self.hours_of_site()
+    fn hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
+        self.site_hours()
     }
 
     fn events(&self) -> &Events {
@@ -135,36 +138,36 @@ impl Operations for Parts {
     }
 
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>> {
-        self.as_seen_by_clients(self.site.nodes_by_load(client))
+        self.client_addresses(self.site.nodes_by_load(client))
     }
 
-    fn nodes_for_new(&self, client: u64) -> Vec<Option<SocketAddr>> {
-        self.as_seen_by_clients(self.site.nodes_for_new(client))
+    fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>> {
+        self.client_addresses(self.site.nodes_for_new_client(client))
     }
 
     fn reaches<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool> {
         Box::pin(self.proxy.handles().upstreams.reaches(url))
     }
 
-    fn follow<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
+    fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
         Box::pin(self.metalinks.follow(list))
     }
 
-    fn freshen<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
-        Box::pin(self.metalinks.freshen(repo))
+    fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
+        Box::pin(self.metalinks.refresh_if_stale(repo))
     }
 
     fn version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<Version>> {
         Box::pin(self.proxy.snapshots.version(key))
     }
 
-    fn count(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
-        self.census.note(list, client, agent);
+    fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
+        self.countme.count_client(list, client, agent);
     }
 
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>> {
         Box::pin(async move {
-            let url = self.meant(&url).await?;
+            let url = self.resolve_url(&url).await?;
             let named = self.repos.resolve(&url);
             let (classified, entry, would) = self.proxy.explain(&named.key).await;
             let in_memory = |entry: &Entry| {
@@ -178,12 +181,12 @@ impl Operations for Parts {
                 in_memory: in_memory(&entry),
                 digest: entry.digest.as_ref().map(ToString::to_string),
             });
-            let said = self.said(&named.key, stored.as_ref());
-            let name = called(&named.key);
+            let listed = self.listed_checksum(&named.key, stored.as_ref());
+            let name = package_name(&named.key);
             let popularity = name.and_then(|name| self.site.demand(&name));
             let nodes = self.holders(&named.key);
             let would = match (&stored, nodes.first()) {
-                (None, Some(node)) if classified.class.is_ours() => format!("get it from {node}"),
+                (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
                 _ => would.into(),
             };
             let download = self
@@ -196,61 +199,61 @@ impl Operations for Parts {
             Ok(Lookup {
                 url: url.to_string(),
                 key: named.key.to_string(),
-                class: crate::telemetry::Subject::from(classified.class).word().into(),
+                class: crate::telemetry::Subject::from(classified.class).label().into(),
                 stored,
                 copies_elsewhere: self.copies_elsewhere(&named.key),
                 nodes,
                 download,
                 would,
                 sources: named.sources.iter().map(ToString::to_string).collect(),
-                said,
+                said: listed,
                 popularity,
             }
             .hidden())
         })
     }
 
-    fn why(&self, name: String) -> BoxFuture<'_, Result<Why, Fault>> {
-        Box::pin(async move { self.why_of(&name).await })
+    fn why(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
+        Box::pin(async move { self.explain(&name).await })
     }
 
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
         let name = |url: String| {
             let url = Url::parse(&url).ok()?;
             store_id::read_metadata(&self.proxy, &self.repos, &url);
-            store_id::name_of(&self.repos, &self.generations, &url)
+            store_id::store_id(&self.repos, &self.generations, &url)
         };
         urls.into_iter().map(name).collect()
     }
 
-    fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<Purged, Fault>> {
-        Box::pin(async move { self.proxy.purge(self.meant(&url).await?.as_str(), prefix).await })
+    fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {
+        Box::pin(async move { self.proxy.purge(self.resolve_url(&url).await?.as_str(), prefix).await })
     }
 
-    fn begin_verify(&self) -> Verify {
+    fn begin_verify(&self) -> VerifyProgress {
         let mut verifying = self.verifying.lock();
-        if let Some(under_way) = verifying.filter(|verify| !verify.finished) {
-            return under_way;
+        if let Some(in_progress) = verifying.filter(|verify| !verify.finished) {
+            return in_progress;
         }
         let store = self.proxy.handles().store.clone();
-        let begun = Verify { objects_total: store.usage().objects, ..Verify::default() };
+        let begun = VerifyProgress { objects_total: store.usage().objects, ..VerifyProgress::default() };
         *verifying = Some(begun);
         let shared = self.verifying.clone();
         tasks::spawn("verify", async move {
             let tell = move |verify| *shared.lock() = Some(verify);
-            let so_far = move |report: &VerifyReport| Verify {
+            let so_far = move |report: &VerifyReport| VerifyProgress {
                 objects: report.checked,
                 objects_total: begun.objects_total.max(report.checked),
                 bytes: report.bytes,
                 dropped: report.damaged.len() as u64,
-                ..Verify::default()
+                ..VerifyProgress::default()
             };
             let progress = tell.clone();
             let end = match store.verify(move |report| progress(so_far(report))).await {
-                Ok(report) => Verify { objects_total: report.checked, finished: true, ..so_far(&report) },
+                Ok(report) => VerifyProgress { objects_total: report.checked, finished: true, ..so_far(&report) },
                 Err(fault) => {
                     tracing::error!(%fault, "cannot verify the whole cache");
-                    Verify { finished: true, failed: true, ..begun }
+                    VerifyProgress { finished: true, failed: true, ..begun }
                 }
             };
             tell(end);
@@ -258,40 +261,40 @@ impl Operations for Parts {
         begun
     }
 
-    fn verify(&self) -> Option<Verify> {
+    fn verify(&self) -> Option<VerifyProgress> {
         *self.verifying.lock()
     }
 
-    fn call_helper(&self) -> u64 {
-        self.helper.call()
+    fn trigger_prefetch(&self) -> u64 {
+        self.prefetcher.trigger()
     }
 
     fn prefetches(&self) -> Vec<status::Prefetch> {
-        self.helper.list().hidden()
+        self.prefetcher.list().hidden()
     }
 
-    fn begin_import(&self, folder: String) -> status::Import {
-        self.importing.begin(&self.proxy.fetcher, folder.into())
+    fn begin_import(&self, dir: String) -> status::ImportProgress {
+        self.importing.begin(&self.proxy.fetcher, dir.into())
     }
 
-    fn import(&self) -> Option<status::Import> {
-        self.importing.so_far().hidden()
+    fn import(&self) -> Option<status::ImportProgress> {
+        self.importing.progress().hidden()
     }
 
-    fn begin_drain(&self) -> Drain {
-        self.leaving.begin(&self.proxy.handles().store, &self.proxy.handles().downloads, &self.site)
+    fn begin_drain(&self) -> DrainProgress {
+        self.drain.begin(&self.proxy.handles().store, &self.proxy.handles().downloads, &self.site)
     }
 
-    fn drain(&self) -> Option<Drain> {
-        self.leaving.so_far()
+    fn drain(&self) -> Option<DrainProgress> {
+        self.drain.progress()
     }
 
-    fn end_drain(&self) {
-        self.leaving.end(&self.site);
+    fn cancel_drain(&self) {
+        self.drain.cancel(&self.site);
     }
 }
 
-impl Parts {
+impl Components {
     /// Returns whether the upstream `HOST:PORT` is in use, which means that its content has been served since startup
     /// or that it hosts a known repository.
     fn is_in_use(&self, host: &str) -> bool {
@@ -315,14 +318,14 @@ impl Parts {
     }
 
     fn keys_of(&self, url: &Url) -> impl Iterator<Item = KeyHash> {
-        let promise = self.generations.said(url).and_then(|said| said.promise);
-        let keys = [Some(url.key_hash()), promise.and_then(|promise| promise.digest.content_key())];
+        let checksum = self.generations.file_listing(url).and_then(|listed| listed.checksum);
+        let keys = [Some(url.key_hash()), checksum.and_then(|checksum| checksum.digest.content_key())];
         keys.into_iter().flatten()
     }
 
     /// Converts a URL that an administrator entered to the URL that the node would handle for it. A URL that points at
     /// a node of this site is translated like a client's request to that node.
-    async fn meant(&self, text: &str) -> Result<Url, Fault> {
+    async fn resolve_url(&self, text: &str) -> Result<Url, Fault> {
         let bad = |why: String| Fault::bad_request(format!("{text}: {why}"));
         if !text.contains("://") {
             return Err(bad(format!(
@@ -335,19 +338,19 @@ impl Parts {
             let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad(e.to_string()))?;
             match parse_target(&Method::GET, &uri, &HeaderMap::new(), is_repo, |_| false, None)? {
                 Target::Resource(url) => Ok(url),
-                Target::Repo { name, rest } => Ok(self.repos.named(&name, &rest)?.key),
-                Target::List { list, rest } => Ok(self.repos.follow(&list, self.clock.now())?.named(&rest)?.key),
-                Target::Above(path) => Err(names_nothing(&path)),
+                Target::Repo { name, rest } => Ok(self.repos.resolve_path(&name, &rest)?.key),
+                Target::List { list, rest } => Ok(self.repos.follow(&list, self.clock.now())?.resolve_path(&rest)?.key),
+                Target::Above(path) => Err(unknown_path(&path)),
                 _ => Err(bad("this URL refers to the node itself, not to a cached file".into())),
             }
         };
         let url = named(text)?;
-        if self.is_at_a_node(&url).await { named(url.path_and_query()) } else { Ok(url) }
+        if self.points_at_node(&url).await { named(url.path_and_query()) } else { Ok(url) }
     }
 
     /// Converts a list of nodes to their client addresses, with `None` for this node. Peers without a client address
     /// are omitted, because they do not serve clients.
-    fn as_seen_by_clients(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
+    fn client_addresses(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
         let own = self.site.own();
         let listed = |(node, address): (_, Option<SocketAddr>)| match node == own {
             true => Some(None),
@@ -356,7 +359,7 @@ impl Parts {
         nodes.into_iter().filter_map(listed).collect()
     }
 
-    async fn is_at_a_node(&self, url: &Url) -> bool {
+    async fn points_at_node(&self, url: &Url) -> bool {
         let (own, port) = (self.config.listen, url.port());
         let others: Vec<_> = self.site.nodes_by_load(0).into_iter().filter_map(|(_, address)| address).collect();
         // Skip the DNS lookup if no node listens on this port.
@@ -376,16 +379,16 @@ impl Parts {
 
     /// Returns the expected checksum of a URL according to repository metadata, and whether the cached object matches
     /// it.
-    fn said(&self, url: &Url, stored: Option<&StoredObject>) -> Option<status::Said> {
-        let Some(said) = self.generations.said(url) else {
+    fn listed_checksum(&self, url: &Url, stored: Option<&StoredObject>) -> Option<status::ListedChecksum> {
+        let Some(listed) = self.generations.file_listing(url) else {
             let generation = "superseded".into();
-            let gone = status::Said { root: String::new(), generation, digest: None, verified: None };
+            let gone = status::ListedChecksum { root: String::new(), generation, digest: None, verified: None };
             return self.generations.is_superseded(url).then_some(gone);
         };
-        let digest = said.promise.map(|promise| promise.digest.to_string());
-        Some(status::Said {
-            root: said.root.to_string(),
-            generation: if said.is_current { "current" } else { "earlier" }.into(),
+        let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
+        Some(status::ListedChecksum {
+            root: listed.root.to_string(),
+            generation: if listed.is_current { "current" } else { "earlier" }.into(),
             verified: stored.filter(|_| digest.is_some()).map(|stored| stored.digest == digest),
             digest,
         })

@@ -7,14 +7,14 @@ use futures_util::future::BoxFuture;
 use imirror_protocol::{MemberStatus, NodeId};
 use tokio::sync::Semaphore;
 
-use super::Parts;
-use super::drain::Leaving;
+use super::Components;
+use super::drain::DrainState;
 use crate::cluster;
 use crate::cluster::links::PeerStream;
-use crate::cluster::site::{Host, Load, Order};
+use crate::cluster::site::{Host, Load, PurgeOrder};
 use crate::content::KeyHash;
 use crate::family::Class;
-use crate::os::load::Busyness;
+use crate::os::load::CpuLoad;
 use crate::proxy::Proxy;
 use crate::repository::Generations;
 use crate::server::peer::{Limits, PeerService};
@@ -22,31 +22,31 @@ use crate::store::{Copies, Entry, Usage, Watcher};
 use crate::telemetry::status::{Member, Neighbour, Site};
 
 /// Implements the `Host` callbacks through which the cluster serves, copies and purges this node's objects.
-pub(super) struct Duties {
+pub(super) struct NodeHost {
     proxy: Proxy,
     service: PeerService,
-    busyness: Busyness,
-    parts: Weak<Parts>,
+    cpu_load: CpuLoad,
+    components: Weak<Components>,
     /// Runs one purge at a time, because each one can scan the whole store.
-    forgetting: Arc<Semaphore>,
+    purging: Arc<Semaphore>,
 }
 
-impl Duties {
-    pub(super) fn new(parts: &Arc<Parts>) -> Self {
-        let (fetcher, telemetry) = (parts.proxy.fetcher.clone(), parts.telemetry.clone());
-        let service = PeerService::new(fetcher, telemetry, parts.clock.clone(), Limits::default());
+impl NodeHost {
+    pub(super) fn new(components: &Arc<Components>) -> Self {
+        let (fetcher, telemetry) = (components.proxy.fetcher.clone(), components.telemetry.clone());
+        let service = PeerService::new(fetcher, telemetry, components.clock.clone(), Limits::default());
         let forgetting = Arc::new(Semaphore::new(1));
         Self {
-            proxy: parts.proxy.clone(),
+            proxy: components.proxy.clone(),
             service,
-            busyness: Busyness::default(),
-            parts: Arc::downgrade(parts),
-            forgetting,
+            cpu_load: CpuLoad::default(),
+            components: Arc::downgrade(components),
+            purging: forgetting,
         }
     }
 }
 
-impl Host for Duties {
+impl Host for NodeHost {
     fn serve(&self, peer: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         let service = self.service.clone();
         Box::pin(async move {
@@ -61,52 +61,52 @@ impl Host for Duties {
         Box::pin(async move { fetcher.copy(key, from).await })
     }
 
-    fn forget(&self, order: Order) -> BoxFuture<'static, u64> {
-        let (fetcher, in_turn) = (self.proxy.fetcher.clone(), self.forgetting.clone());
+    fn purge(&self, order: PurgeOrder) -> BoxFuture<'static, u64> {
+        let (fetcher, in_turn) = (self.proxy.fetcher.clone(), self.purging.clone());
         Box::pin(async move {
             // Acquiring cannot fail, because the semaphore is never closed.
             let _turn = in_turn.acquire().await;
-            fetcher.obey(&order).await
+            fetcher.apply_purge(&order).await
         })
     }
 
     fn load(&self) -> Load {
         let usage = self.proxy.handles().store.usage();
         let free = usage.limit_bytes.saturating_sub(usage.bytes) as f64 / usage.limit_bytes.max(1) as f64;
-        Load { load: in_byte(self.busyness.now()), room: in_byte(free), bytes: usage.bytes }
+        Load { load: scale_to_byte(self.cpu_load.now()), free_space: scale_to_byte(free), bytes: usage.bytes }
     }
 
     fn share_uplink(&self, nodes: usize) -> bool {
-        self.proxy.handles().upstreams.share(nodes)
+        self.proxy.handles().upstreams.share_rate_limit(nodes)
     }
 
-    fn report(&self, question: String) -> BoxFuture<'static, Option<String>> {
-        let parts = self.parts.clone();
-        Box::pin(async move { parts.upgrade()?.tell(&question).await })
+    fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {
+        let components = self.components.clone();
+        Box::pin(async move { components.upgrade()?.respond_to_query(&query).await })
     }
 }
 
 /// Announces changes in the store to the site, and gives the store the information that it needs for eviction.
-pub(super) struct Watch {
+pub(super) struct StoreWatcher {
     pub(super) site: cluster::site::Site,
     pub(super) generations: Arc<Generations>,
-    pub(super) leaving: Leaving,
+    pub(super) drain: DrainState,
 }
 
-impl Watcher for Watch {
+impl Watcher for StoreWatcher {
     fn stored(&self, entry: &Entry) {
         // Only repository content is shared with peers.
-        if entry.class.is_ours() {
-            let is_new = self.leaving.so_far().is_some() && !self.site.has(&entry.key);
-            self.site.holds(&entry.key, true);
+        if entry.class.is_repository_content() {
+            let is_new = self.drain.progress().is_some() && !self.site.has(&entry.key);
+            self.site.set_cached(&entry.key, true);
             if is_new {
-                self.leaving.arrived(entry.key);
+                self.drain.queue_new_object(entry.key);
             }
         }
     }
 
     fn removed(&self, key: &KeyHash) {
-        self.site.holds(key, false);
+        self.site.set_cached(key, false);
     }
 
     fn is_alone(&self) -> bool {
@@ -127,7 +127,7 @@ impl Watcher for Watch {
 }
 
 /// Scales a fraction between 0 and 1 to the range 0 to 255.
-fn in_byte(part: f64) -> u8 {
+fn scale_to_byte(part: f64) -> u8 {
     (part.clamp(0.0, 1.0) * 255.0).round() as u8
 }
 
@@ -137,12 +137,12 @@ pub(super) fn name(member: &MemberStatus) -> String {
 }
 
 /// Builds the site section of the status. This node is listed first, followed by its peers in order of their IDs.
-pub(super) fn status(parts: &Parts, usage: &Usage, address: &str) -> Site {
-    let status = parts.site.status();
+pub(super) fn status(components: &Components, usage: &Usage, address: &str) -> Site {
+    let status = components.site.status();
     let load = |load: u8| f64::from(load) / 255.0;
     let own = Member {
-        name: parts.config.name.clone(),
-        id: parts.identity.node.to_string(),
+        name: components.config.name.clone(),
+        id: components.identity.node.to_string(),
         address: address.to_owned(),
         state: if status.head.draining { "draining" } else { "alive" }.into(),
         objects: usage.objects,
@@ -153,10 +153,10 @@ pub(super) fn status(parts: &Parts, usage: &Usage, address: &str) -> Site {
     };
     let member = |member: &MemberStatus| {
         let head = member.head;
-        let report = parts.site_reports.report(member.node);
+        let report = components.site_reports.report(member.node);
         // `head.count` counts keys, so an object with several keys counts several times. The report counts each object
         // once, but can include objects that peers cannot request. Use the smaller number.
-        let told = report.as_ref().and_then(|report| report.cache.as_ref()).map_or(u64::MAX, |cache| cache.objects);
+        let reported = report.as_ref().and_then(|report| report.cache.as_ref()).map_or(u64::MAX, |cache| cache.objects);
         let state = match head {
             _ if !member.connected => "suspect",
             Some(head) if head.draining => "draining",
@@ -167,18 +167,27 @@ pub(super) fn status(parts: &Parts, usage: &Usage, address: &str) -> Site {
             id: member.node.to_string(),
             address: member.client_address.map_or_else(String::new, |address| address.to_string()),
             state: state.into(),
-            objects: head.map_or(0, |head| head.count).min(told),
+            objects: head.map_or(0, |head| head.count).min(reported),
             bytes: head.map_or(0, |head| head.bytes),
             load: head.map_or(0.0, |head| load(head.load)),
-            round_trip_ms: parts.site.round_trip(member.node).map(|time| time.as_secs_f64() * 1e3),
+            round_trip_ms: components.site.round_trip(member.node).map(|time| time.as_secs_f64() * 1e3),
             report,
         }
     };
     Site {
-        id: parts.identity.site.to_string(),
+        id: components.identity.site.to_string(),
         nodes: std::iter::once(own).chain(status.members.iter().map(member)).collect(),
-        history: parts.recorder.of_site(parts.clock.wall()),
-        neighbours: parts.site.neighbours().into_iter().map(|it| Neighbour { site: it.site, name: it.name }).collect(),
-        gone: parts.departed.look(&status.members, |node| parts.site.has_left(node), parts.clock.now()),
+        history: components.recorder.site_totals(components.clock.wall()),
+        neighbours: components
+            .site
+            .neighbours()
+            .into_iter()
+            .map(|it| Neighbour { site: it.site, name: it.name })
+            .collect(),
+        gone: components.departed.observe(
+            &status.members,
+            |node| components.site.has_left(node),
+            components.clock.now(),
+        ),
     }
 }

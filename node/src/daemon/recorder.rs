@@ -7,29 +7,29 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{HOURS_SHOWN, Parts};
+use super::{Components, HOURS_SHOWN};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::server::pages;
-use crate::telemetry::history::{Changes, Counts, File, History, Series, SiteHistory, Span, Sums};
-use crate::telemetry::status::{Kept, Traffic};
+use crate::telemetry::history::{Changes, Counts, File, History, Series, SiteHistory, Span, TrafficTotals};
+use crate::telemetry::status::{PersistentTotals, Traffic};
 
 /// The interval between samples, which is also the update interval of the web UI.
-const EVERY: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The number of samples between writes on an idle node. These writes let the chart show that the node was running.
-const WRITE_EVERY: u32 = 150;
+const SAMPLES_PER_WRITE: u32 = 150;
 
 /// The number of samples between exchanges of traffic totals with a peer.
-const TALK_EVERY: u32 = 30;
+const SAMPLES_PER_EXCHANGE: u32 = 30;
 
 /// This node's traffic history and the traffic totals of all nodes in the site, together with their files.
 pub(super) struct Recorder {
     history: Mutex<History>,
     site: Mutex<SiteHistory>,
     /// The totals that were last written to disk, used to skip writes when nothing has changed.
-    written: Mutex<(Sums, SiteHistory)>,
+    written: Mutex<(TrafficTotals, SiteHistory)>,
     files: Arc<Mutex<Files>>,
 }
 
@@ -42,23 +42,23 @@ struct Files {
 impl Recorder {
     /// Opens the history files in the state directory. `site` and `own` are the IDs of the site and of this node.
     /// Blocks on the disk.
-    pub(super) fn open(folder: &Path, site: String, own: String, now: Timestamp) -> Self {
-        let path = folder.join("traffic");
-        let opened = File::open(&path, &folder.join("history")).inspect_err(|error| {
+    pub(super) fn open(dir: &Path, site: String, own: String, now: Timestamp) -> Self {
+        let path = dir.join("traffic");
+        let opened = File::open(&path, &dir.join("history")).inspect_err(|error| {
             tracing::warn!(%error, file = %path.display(), "cannot open the traffic history; it will be lost on restart");
         });
         let (file, history) =
             opened.map_or_else(|_| (None, History::default()), |(file, history)| (Some(file), history));
-        let files = Files { history: file, site: folder.join("traffic-of-site") };
+        let files = Files { history: file, site: dir.join("traffic-of-site") };
         let known = std::fs::read(&files.site).ok().and_then(|text| serde_json::from_slice(&text).ok());
         let known: SiteHistory = known.unwrap_or_default();
         let recorder = Self {
-            site: Mutex::new(known.resumed(site, own, &kept(&history, now))),
+            site: Mutex::new(known.resumed(site, own, &totals(&history, now))),
             history: Mutex::new(history),
             written: Mutex::default(),
             files: Arc::new(Mutex::new(files)),
         };
-        recorder.hear(&Counts::new(), now);
+        recorder.merge_peer_totals(&Counts::new(), now);
         recorder
     }
 
@@ -67,14 +67,14 @@ impl Recorder {
     }
 
     /// Records a sample, and returns this node's up-to-date totals.
-    pub(super) fn kept(&self, now: Timestamp, traffic: &Traffic) -> Kept {
+    pub(super) fn totals(&self, now: Timestamp, traffic: &Traffic) -> PersistentTotals {
         self.record(now, traffic);
-        self.with(|history| kept(history, now))
+        self.with(|history| totals(history, now))
     }
 
     /// Returns the traffic totals summed over all nodes.
-    pub(super) fn of_site(&self, now: Timestamp) -> Kept {
-        self.site.lock().of_site(now.midnight())
+    pub(super) fn site_totals(&self, now: Timestamp) -> PersistentTotals {
+        self.site.lock().site_totals(now.midnight())
     }
 
     /// Returns the totals of each known node, to be sent to a peer.
@@ -83,26 +83,26 @@ impl Recorder {
     }
 
     /// Returns this node's totals in the form that it reports to peers.
-    pub(super) fn own(&self, now: Timestamp) -> Kept {
-        let counted = self.with(|history| kept(history, now));
+    pub(super) fn own(&self, now: Timestamp) -> PersistentTotals {
+        let counted = self.with(|history| totals(history, now));
         self.site.lock().own(&counted)
     }
 
     pub(super) fn record(&self, now: Timestamp, traffic: &Traffic) {
-        self.with(|history| history.record(now, Sums::from(traffic)));
-        self.hear(&Counts::new(), now);
+        self.with(|history| history.record(now, TrafficTotals::from(traffic)));
+        self.merge_peer_totals(&Counts::new(), now);
     }
 
     /// Merges the totals received from a peer into the site's table, and updates this node's own entry.
-    pub(super) fn hear(&self, counts: &Counts, now: Timestamp) {
+    pub(super) fn merge_peer_totals(&self, counts: &Counts, now: Timestamp) {
         let (mut history, mut site) = (self.history.lock(), self.site.lock());
-        counts.iter().for_each(|(node, told)| site.learn(node, *told, now));
-        history.was_at_least(&site.own_total());
-        site.count(&kept(&history, now), now);
+        counts.iter().for_each(|(node, told)| site.merge(node, *told, now));
+        history.raise_to(&site.own_total());
+        site.count(&totals(&history, now), now);
     }
 
     /// Writes the history to disk if the totals have changed since the last write.
-    pub(super) async fn write_news(&self) {
+    pub(super) async fn save_if_changed(&self) {
         let now = (self.with(|history| history.total()), self.site.lock().clone());
         if *self.written.lock() != now {
             self.write().await;
@@ -129,12 +129,12 @@ impl Files {
     }
 }
 
-fn kept(history: &History, now: Timestamp) -> Kept {
+fn totals(history: &History, now: Timestamp) -> PersistentTotals {
     let midnight = now.midnight();
-    Kept { today: history.since(midnight, now), total: history.total(), midnight }
+    PersistentTotals { today: history.since(midnight, now), total: history.total(), midnight }
 }
 
-impl Parts {
+impl Components {
     pub(super) fn own_series(&self, span: Span) -> Series {
         self.recorder.with(|history| history.series(span, self.clock.wall()))
     }
@@ -143,40 +143,44 @@ impl Parts {
         self.recorder.with(|history| history.recent(Span::Hour, self.clock.wall()))
     }
 
-    pub(super) fn own_hours(&self) -> Vec<(Timestamp, Sums)> {
+    pub(super) fn own_hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
         self.recorder.with(|history| history.hours(self.clock.wall(), HOURS_SHOWN))
     }
 }
 
 /// Runs the sampling loop until the node stops.
-pub(super) async fn keep(parts: Arc<Parts>, mut stopping: watch::Receiver<bool>) {
-    let mut tick = tokio::time::interval(EVERY);
+pub(super) async fn record_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
+    let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
     let (mut looks, mut index_losses) = (0u32, 0);
     loop {
         tokio::select! {
             _ = tick.tick() => {}
             _ = stopping.wait_for(|stop| *stop) => return,
         }
-        parts.recorder.record(parts.clock.wall(), &parts.telemetry.traffic());
-        parts.departed.look(&parts.site.status().members, |node| parts.site.has_left(node), parts.clock.now());
-        if parts.events.listeners() > 0 {
-            parts.look_at_site().await;
-            parts.events.tell(|| pages::snapshot(&*parts));
+        components.recorder.record(components.clock.wall(), &components.telemetry.traffic());
+        components.departed.observe(
+            &components.site.status().members,
+            |node| components.site.has_left(node),
+            components.clock.now(),
+        );
+        if components.events.listeners() > 0 {
+            components.refresh_reports().await;
+            components.events.broadcast(|| pages::snapshot(&*components));
         }
-        let losses = parts.proxy.handles().store.index_losses();
+        let losses = components.proxy.handles().store.index_losses();
         if std::mem::replace(&mut index_losses, losses) != losses {
             let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
-            parts.telemetry.failed(parts.clock.now(), "index.redb", &Fault::new(Cause::Disk { detail }));
+            components.telemetry.failed(components.clock.now(), "index.redb", &Fault::new(Cause::Disk { detail }));
         }
         looks += 1;
-        if looks.is_multiple_of(TALK_EVERY) {
-            parts.talk_of_counts(1).await;
+        if looks.is_multiple_of(SAMPLES_PER_EXCHANGE) {
+            components.exchange_totals(1).await;
         }
-        if looks.is_multiple_of(WRITE_EVERY) {
-            parts.recorder.write().await;
-            parts.write_names().await;
+        if looks.is_multiple_of(SAMPLES_PER_WRITE) {
+            components.recorder.write().await;
+            components.save_statistics().await;
         } else {
-            parts.recorder.write_news().await;
+            components.recorder.save_if_changed().await;
         }
     }
 }

@@ -10,51 +10,55 @@ use crate::server::setup;
 use crate::store::Usage;
 
 /// The minimum interval between status updates. The status is sent only when it has changed.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn ready() {
-    tell(&[NotifyState::Ready]);
+    notify(&[NotifyState::Ready]);
 }
 
 pub(super) fn stopping() {
-    tell(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
+    notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
 }
 
 /// Sends status updates and watchdog pings forever. If the runtime hangs, the pings stop, and a unit with a watchdog is
 /// restarted.
-pub(super) async fn keep_told(line: impl Fn() -> String) {
-    keep_telling(sd_notify::watchdog_enabled(), line, tell).await;
+pub(super) async fn notify_periodically(line: impl Fn() -> String) {
+    notify_loop(sd_notify::watchdog_enabled(), line, notify).await;
 }
 
-fn tell(states: &[NotifyState<'_>]) {
+fn notify(states: &[NotifyState<'_>]) {
     // Ignore errors, because there may be no service manager.
     let _ = sd_notify::notify(states);
 }
 
-async fn keep_telling(patience: Option<Duration>, line: impl Fn() -> String, tell: impl Fn(&[NotifyState<'_>])) {
-    let every = patience.map_or(LINE_EVERY, |patience| patience / 2).clamp(Duration::from_millis(1), LINE_EVERY);
+async fn notify_loop(
+    timeout: Option<Duration>,
+    line: impl Fn() -> String,
+    notify_manager: impl Fn(&[NotifyState<'_>]),
+) {
+    let every = timeout.map_or(STATUS_INTERVAL, |timeout| timeout / 2).clamp(Duration::from_millis(1), STATUS_INTERVAL);
     let mut tick = tokio::time::interval(every);
-    let mut told = String::new();
-    let mut since_told = LINE_EVERY;
+    let mut status_text = String::new();
+    let mut since_told = STATUS_INTERVAL;
     loop {
         tick.tick().await;
-        if patience.is_some() {
-            tell(&[NotifyState::Watchdog]);
+        if timeout.is_some() {
+            notify_manager(&[NotifyState::Watchdog]);
         }
         since_told += every;
-        if since_told < LINE_EVERY {
+        if since_told < STATUS_INTERVAL {
             continue;
         }
         let now = line();
-        if now != told {
-            tell(&[NotifyState::Status(&now)]);
-            (told, since_told) = (now, Duration::ZERO);
+        if now != status_text {
+            notify_manager(&[NotifyState::Status(&now)]);
+            (status_text, since_told) = (now, Duration::ZERO);
         }
     }
 }
 
 /// Returns the status line that `systemctl status` displays.
-pub(super) fn line(usage: &Usage, downloads: usize) -> String {
+pub(super) fn status_line(usage: &Usage, downloads: usize) -> String {
     let gib = |bytes: u64| bytes as f64 / (1u64 << 30) as f64;
     let stored = format!(
         "{} objects, {:.1} of {:.1} GiB; {downloads} downloads",
@@ -70,13 +74,13 @@ pub(super) fn line(usage: &Usage, downloads: usize) -> String {
 
 /// Formats the node's `HOST:PORT` for display. If `own` is unspecified, the machine has no network yet, so the host is
 /// `localhost`.
-pub(super) fn place(own: IpAddr, port: u16) -> String {
+pub(super) fn display_address(own: IpAddr, port: u16) -> String {
     if own.is_unspecified() { format!("localhost:{port}") } else { SocketAddr::new(own, port).to_string() }
 }
 
 /// Returns the startup instructions: the address for clients, the client setup command and the URL of the web UI.
-pub(super) fn greeting(name: &str, listen: SocketAddr, own: IpAddr) -> [String; 3] {
-    let node = place(own, listen.port());
+pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own: IpAddr) -> [String; 3] {
+    let node = display_address(own, listen.port());
     let (reached, set_up) = match own.is_unspecified() {
         true => (
             "This machine has no network yet".into(),
@@ -107,21 +111,22 @@ mod tests {
 
     #[test]
     fn the_line_says_what_matters_first() {
-        assert_eq!(line(&usage(None), 2), "7 objects, 1.5 of 50.0 GiB; 2 downloads");
-        let degraded = line(&usage(Some("disk full")), 0);
+        assert_eq!(status_line(&usage(None), 2), "7 objects, 1.5 of 50.0 GiB; 2 downloads");
+        let degraded = status_line(&usage(Some("disk full")), 0);
         assert_eq!(degraded, "DEGRADED: disk full; 7 objects, 1.5 of 50.0 GiB; 0 downloads");
     }
 
     #[test]
     fn people_are_told_where_others_reach_the_node() {
-        let told = |own: &str| greeting("lab1", "[::]:3142".parse().unwrap(), own.parse().unwrap()).join("\n");
-        insta::assert_snapshot!(told("192.0.2.1"), @r##"
+        let status_text =
+            |own: &str| startup_instructions("lab1", "[::]:3142".parse().unwrap(), own.parse().unwrap()).join("\n");
+        insta::assert_snapshot!(status_text("192.0.2.1"), @r##"
 imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142
 To set up a client, run this on it: curl -fsS --connect-timeout 5 http://192.0.2.1:3142/-/setup | sudo sh
 Web UI: http://192.0.2.1:3142/-/
 "##);
-        assert!(told("2001:db8::1").contains("curl -fsS --connect-timeout 5 http://[2001:db8::1]:3142/-/setup"));
-        insta::assert_snapshot!(told("::"), @r##"
+        assert!(status_text("2001:db8::1").contains("curl -fsS --connect-timeout 5 http://[2001:db8::1]:3142/-/setup"));
+        insta::assert_snapshot!(status_text("::"), @r##"
 imirror lab1 is listening on [::]:3142. This machine has no network yet
 The client setup command will be logged when the network is up
 Web UI: http://localhost:3142/-/
@@ -130,11 +135,11 @@ Web UI: http://localhost:3142/-/
 
     /// Runs the notifier for `time`, with a status that changes every 8 seconds. Returns the number of watchdog pings
     /// and the status lines that were sent.
-    async fn told(patience: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
+    async fn told(timeout: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
         let (alive, lines) = (Cell::new(0), RefCell::new(Vec::new()));
         let started = tokio::time::Instant::now();
         let line = || format!("{} s", started.elapsed().as_secs() / 8);
-        let tell = |states: &[NotifyState<'_>]| {
+        let notify_manager = |states: &[NotifyState<'_>]| {
             for state in states {
                 match state {
                     NotifyState::Status(line) => lines.borrow_mut().push((*line).to_owned()),
@@ -145,7 +150,7 @@ Web UI: http://localhost:3142/-/
                 }
             }
         };
-        let _ = tokio::time::timeout(time, keep_telling(patience, line, tell)).await;
+        let _ = tokio::time::timeout(time, notify_loop(timeout, line, notify_manager)).await;
         (alive.get(), lines.into_inner())
     }
 

@@ -10,42 +10,42 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::operations::Known;
-use super::{Parts, peers};
+use super::operations::FileHistory;
+use super::{Components, peers};
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
 use crate::server::pages::Operations;
-use crate::telemetry::history::{Counts, Series, Span, Sums};
+use crate::telemetry::history::{Counts, Series, Span, TrafficTotals};
 use crate::telemetry::status::Report;
 
 /// How long a status request waits for reports from peers.
-const PATIENCE: Duration = Duration::from_millis(400);
+const TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Reports younger than this are reused instead of being requested again.
-const FRESH: Duration = Duration::from_millis(1500);
+const REUSE_AGE_MAX: Duration = Duration::from_millis(1500);
 
 /// Reports older than this are discarded.
-const OLD: Duration = Duration::from_secs(10);
+const AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The query for a peer's current report. The full traffic history is queried separately, by the name of its span.
-const NOW: &str = "now";
+const REPORT_QUERY: &str = "now";
 
 /// The prefix of a query that carries the sender's table of traffic totals. The response is the receiver's table.
-const COUNTED: &str = "counted ";
+const TOTALS_QUERY: &str = "counted ";
 
 /// The prefix of a query for a peer's `imirror why` data. The name to search for follows the prefix.
-const WHY: &str = "why ";
+const WHY_QUERY: &str = "why ";
 
-/// The timeout for `WHY` queries. It is longer than for other queries, because peers have to search their logs.
-const WHY_PATIENCE: Duration = Duration::from_secs(3);
+/// The timeout for `WHY_QUERY` queries. It is longer than for other queries, because peers have to search their logs.
+const WHY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A peer's response to the [`NOW`] query.
+/// A peer's response to the [`REPORT_QUERY`] query.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct NodeReport {
     report: Report,
     /// Hourly traffic totals, newest first.
-    hours: Vec<(Timestamp, Sums)>,
+    hours: Vec<(Timestamp, TrafficTotals)>,
     /// The peer's transfer rates in the two most recent intervals.
     recent: Option<Series>,
     /// The traffic totals of all nodes, as known to the peer.
@@ -63,7 +63,7 @@ pub(super) struct SiteReports {
 impl SiteReports {
     /// Returns the most recent report from a peer, if there is one.
     pub(super) fn report(&self, node: NodeId) -> Option<Report> {
-        self.open().get(&node).map(|(_, told)| told.report.clone())
+        self.open().get(&node).map(|(_, reports)| reports.report.clone())
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, NodeReport)>> {
@@ -71,65 +71,66 @@ impl SiteReports {
     }
 }
 
-impl Parts {
-    /// Requests new reports from all peers unless the current ones are fresh. Waits at most [`PATIENCE`] for responses.
-    pub(super) async fn look_at_site(&self) {
+impl Components {
+    /// Requests new reports from all peers unless the current ones are fresh. Waits at most [`TIMEOUT`] for responses.
+    pub(super) async fn refresh_reports(&self) {
         let mut looked = self.site_reports.looking.lock().await;
-        if looked.is_some_and(|looked| looked.elapsed() < FRESH) {
+        if looked.is_some_and(|looked| looked.elapsed() < REUSE_AGE_MAX) {
             return;
         }
-        let told: Vec<(NodeId, NodeReport)> = self.ask_all(NOW).await;
+        let reports: Vec<(NodeId, NodeReport)> = self.query_all(REPORT_QUERY).await;
         *looked = Some(Instant::now());
-        for (node, told) in &told {
-            self.recorder.hear(&told.counted, self.clock.wall());
+        for (node, reports) in &reports {
+            self.recorder.merge_peer_totals(&reports.counted, self.clock.wall());
             // Older versions report only their own totals.
-            self.recorder.hear(&Counts::from([(node.to_string(), told.report.history)]), self.clock.wall());
+            self.recorder
+                .merge_peer_totals(&Counts::from([(node.to_string(), reports.report.history)]), self.clock.wall());
         }
         {
             let mut all = self.site_reports.open();
-            all.retain(|_, (at, _)| at.elapsed() < OLD);
-            all.extend(told.into_iter().map(|(node, told)| (node, (Instant::now(), told))));
+            all.retain(|_, (at, _)| at.elapsed() < AGE_MAX);
+            all.extend(reports.into_iter().map(|(node, reports)| (node, (Instant::now(), reports))));
         }
         // Save the totals before they are displayed, so that they do not appear to decrease after a crash.
         self.recorder.record(self.clock.wall(), &self.telemetry.traffic());
-        self.recorder.write_news().await;
+        self.recorder.save_if_changed().await;
     }
 
     /// Exchanges the table of traffic totals with up to `nodes` randomly chosen peers.
-    pub(super) async fn talk_of_counts(&self, nodes: usize) {
+    pub(super) async fn exchange_totals(&self, nodes: usize) {
         let counts = self.recorder.counts();
-        let Ok(question) = serde_json::to_string(&counts).map(|counts| format!("{COUNTED}{counts}")) else { return };
+        let Ok(query) = serde_json::to_string(&counts).map(|counts| format!("{TOTALS_QUERY}{counts}")) else { return };
         let mut members = self.site.status().members;
         members.retain(|member| member.connected);
         members.sort_by_cached_key(|_| entropy::random_bytes());
         members.truncate(nodes);
-        let told: Vec<(NodeId, Counts)> = self.ask(members, &question, PATIENCE).await;
-        told.iter().for_each(|(_, counts)| self.recorder.hear(counts, self.clock.wall()));
+        let reports: Vec<(NodeId, Counts)> = self.query_peer(members, &query, TIMEOUT).await;
+        reports.iter().for_each(|(_, counts)| self.recorder.merge_peer_totals(counts, self.clock.wall()));
     }
 
     /// Returns the transfer rates over `span`, summed over all nodes.
-    pub(super) async fn series_of_site(&self, span: Span) -> Series {
+    pub(super) async fn site_series(&self, span: Span) -> Series {
         let mut all = self.own_series(span);
-        let others: Vec<(NodeId, Series)> = self.ask_all(span.name()).await;
+        let others: Vec<(NodeId, Series)> = self.query_all(span.name()).await;
         others.iter().for_each(|(_, series)| all.add(series));
         all
     }
 
     /// Returns the transfer rates in the two most recent intervals, summed over all nodes.
-    pub(super) fn recent_of_site(&self) -> Series {
+    pub(super) fn site_recent(&self) -> Series {
         let mut all = self.own_recent();
         self.site_reports
             .open()
             .values()
-            .filter_map(|(_, told)| told.recent.as_ref())
+            .filter_map(|(_, reports)| reports.recent.as_ref())
             .for_each(|series| all.add(series));
         all
     }
 
     /// Returns the hourly traffic totals of the whole site, newest first.
-    pub(super) fn hours_of_site(&self) -> Vec<(Timestamp, Sums)> {
-        let mut all: BTreeMap<Timestamp, Sums> = self.own_hours().into_iter().collect();
-        for (at, sums) in self.site_reports.open().values().flat_map(|(_, told)| &told.hours) {
+    pub(super) fn site_hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
+        let mut all: BTreeMap<Timestamp, TrafficTotals> = self.own_hours().into_iter().collect();
+        for (at, sums) in self.site_reports.open().values().flat_map(|(_, reports)| &reports.hours) {
             let sum = all.entry(*at).or_default();
             *sum = sum.plus(sums);
         }
@@ -137,23 +138,23 @@ impl Parts {
     }
 
     /// Queries all peers for their data on the files that match `name`. Each result is paired with the peer's name.
-    pub(super) async fn known_elsewhere(&self, name: &str) -> Vec<(String, Vec<Known>)> {
+    pub(super) async fn peer_file_histories(&self, name: &str) -> Vec<(String, Vec<FileHistory>)> {
         let members = self.site.status().members;
         let names: BTreeMap<NodeId, String> = members.iter().map(|it| (it.node, peers::name(it))).collect();
-        let known = self.ask(members, &format!("{WHY}{name}"), WHY_PATIENCE).await;
+        let known = self.query_peer(members, &format!("{WHY_QUERY}{name}"), WHY_TIMEOUT).await;
         known.into_iter().filter_map(|(node, known)| Some((names.get(&node)?.clone(), known))).collect()
     }
 
     /// Responds to a report query from a peer. Returns `None` if the query is unknown or fails.
-    pub(super) async fn tell(&self, question: &str) -> Option<String> {
-        if let Some(name) = question.strip_prefix(WHY) {
-            return serde_json::to_string(&self.known_of(name).await.ok()?).ok();
+    pub(super) async fn respond_to_query(&self, query: &str) -> Option<String> {
+        if let Some(name) = query.strip_prefix(WHY_QUERY) {
+            return serde_json::to_string(&self.file_histories(name).await.ok()?).ok();
         }
-        if let Some(span) = Span::named(question) {
+        if let Some(span) = Span::from_name(query) {
             return serde_json::to_string(&self.own_series(span)).ok();
         }
-        if let Some(counts) = question.strip_prefix(COUNTED) {
-            self.recorder.hear(&serde_json::from_str(counts).ok()?, self.clock.wall());
+        if let Some(counts) = query.strip_prefix(TOTALS_QUERY) {
+            self.recorder.merge_peer_totals(&serde_json::from_str(counts).ok()?, self.clock.wall());
             return serde_json::to_string(&self.recorder.counts()).ok();
         }
         let report = || NodeReport {
@@ -165,24 +166,24 @@ impl Parts {
             recent: Some(self.own_recent()),
             counted: self.recorder.counts(),
         };
-        (question == NOW).then(report).and_then(|report| serde_json::to_string(&report).ok())
+        (query == REPORT_QUERY).then(report).and_then(|report| serde_json::to_string(&report).ok())
     }
 
     /// Sends a query to all connected peers, and returns the responses that arrive in time and can be parsed.
-    async fn ask_all<T: for<'a> Deserialize<'a>>(&self, question: &str) -> Vec<(NodeId, T)> {
-        self.ask(self.site.status().members, question, PATIENCE).await
+    async fn query_all<T: for<'a> Deserialize<'a>>(&self, query: &str) -> Vec<(NodeId, T)> {
+        self.query_peer(self.site.status().members, query, TIMEOUT).await
     }
 
-    async fn ask<T: for<'a> Deserialize<'a>>(
+    async fn query_peer<T: for<'a> Deserialize<'a>>(
         &self,
         members: Vec<MemberStatus>,
-        question: &str,
-        patience: Duration,
+        query: &str,
+        timeout: Duration,
     ) -> Vec<(NodeId, T)> {
-        let asked = members.into_iter().filter(|member| member.connected).map(|member| async move {
-            let answer = self.site.ask_report(member.node, question, patience).await?;
-            Some((member.node, serde_json::from_slice(&answer).ok()?))
+        let queries = members.into_iter().filter(|member| member.connected).map(|member| async move {
+            let response = self.site.request_report(member.node, query, timeout).await?;
+            Some((member.node, serde_json::from_slice(&response).ok()?))
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(queries).await.into_iter().flatten().collect()
     }
 }

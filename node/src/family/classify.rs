@@ -7,12 +7,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::place::Place;
-use super::{Family, Promise, images};
+use super::url_path::UrlPath;
+use super::{ExpectedChecksum, Family, images};
 use crate::content::{Digest, KeyHash, Url};
 use crate::telemetry::Subject;
 
-pub(super) type Found = Option<(Class, Option<Digest>)>;
+pub(super) type PathMatch = Option<(Class, Option<Digest>)>;
 
 /// A file used to install an operating system, such as a kernel, a disk image or part of a netboot tree.
 pub(super) struct Installer {
@@ -37,7 +37,7 @@ pub enum Class {
 
 /// The information that `classify` derives from a URL alone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Classified {
+pub struct Classification {
     pub class: Class,
     /// The package family. `None` for `Class::Other` and for images that are not specific to a family.
     pub family: Option<Family>,
@@ -50,43 +50,43 @@ pub struct Classified {
 
 /// The content that a request for a URL is expected to return.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub struct ExpectedContent {
     pub class: Class,
-    pub which: Which,
+    pub selector: VersionSelector,
 }
 
 /// Selects which version of a URL's content is acceptable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Which {
+pub enum VersionSelector {
     /// Only content with this checksum, which comes from the URL or from repository metadata.
-    This(Promise),
+    Exact(ExpectedChecksum),
     /// The current version, which only upstream can determine.
     Current,
     /// Any cached copy, because the content at this URL never changes.
-    Unchanging,
+    Immutable,
 }
 
-impl Classified {
+impl Classification {
     /// Returns the expected content based on the URL alone, without consulting repository metadata.
-    pub fn wanted(&self) -> Wanted {
+    pub fn expected_content(&self) -> ExpectedContent {
         let which = match &self.digest {
-            Some(digest) => Which::This(Promise { digest: digest.clone(), size: None }),
-            None if self.is_installer || self.class == Class::MutableMetadata => Which::Current,
-            None => Which::Unchanging,
+            Some(digest) => VersionSelector::Exact(ExpectedChecksum { digest: digest.clone(), size: None }),
+            None if self.is_installer || self.class == Class::MutableMetadata => VersionSelector::Current,
+            None => VersionSelector::Immutable,
         };
-        Wanted { class: self.class, which }
+        ExpectedContent { class: self.class, selector: which }
     }
 
     /// Returns whether a digest in the file name may be wrong, in which case repository metadata takes precedence.
     pub fn may_be_misnamed(&self) -> bool {
-        self.family.is_some_and(|family| !family.rules().has_true_digests_in_names())
+        self.family.is_some_and(|family| !family.rules().has_reliable_digests_in_names())
     }
 }
 
-impl Wanted {
+impl ExpectedContent {
     /// Restricts the expected content to a checksum from repository metadata.
-    pub fn promised(self, promise: &Promise) -> Self {
-        Self { which: Which::This(promise.clone()), ..self }
+    pub fn with_checksum(self, checksum: &ExpectedChecksum) -> Self {
+        Self { selector: VersionSelector::Exact(checksum.clone()), ..self }
     }
 
     /// Returns the key used to look up, fetch and share the file. It is derived from the digest if a strong one is
@@ -97,30 +97,30 @@ impl Wanted {
 
     /// Returns the expected digest, if it is known.
     pub fn digest(&self) -> Option<&Digest> {
-        self.promise().map(|promise| &promise.digest)
+        self.checksum().map(|checksum| &checksum.digest)
     }
 
     /// Returns the expected size in bytes, if repository metadata provides it.
     pub fn size(&self) -> Option<u64> {
-        self.promise()?.size
+        self.checksum()?.size
     }
 
     /// Returns whether the content at the URL can change, so that a cached copy may need revalidation with upstream.
     pub fn may_change(&self) -> bool {
-        self.class == Class::MutableMetadata || self.which == Which::Current
+        self.class == Class::MutableMetadata || self.selector == VersionSelector::Current
     }
 
-    fn promise(&self) -> Option<&Promise> {
-        match &self.which {
-            Which::This(promise) => Some(promise),
-            Which::Current | Which::Unchanging => None,
+    fn checksum(&self) -> Option<&ExpectedChecksum> {
+        match &self.selector {
+            VersionSelector::Exact(checksum) => Some(checksum),
+            VersionSelector::Current | VersionSelector::Immutable => None,
         }
     }
 }
 
 impl Class {
     /// Returns whether this is repository content: a package or metadata.
-    pub fn is_ours(self) -> bool {
+    pub fn is_repository_content(self) -> bool {
         self != Self::Other
     }
 }
@@ -137,38 +137,40 @@ impl From<Class> for Subject {
 }
 
 /// Determines the content class, package family and embedded digest of `url`.
-pub fn classify(url: &Url) -> Classified {
-    let place = Place::of(url);
-    let found = match asks_about_the_file(&place) {
+pub fn classify(url: &Url) -> Classification {
+    let place = UrlPath::of(url);
+    let found = match is_info_query(&place) {
         true => None,
         false => Family::ALL.iter().find_map(|family| Some((*family, family.rules().classify(&place)?))),
     };
     if let Some((family, (class, digest))) = found {
-        return Classified { class, family: Some(family), digest, is_installer: false };
+        return Classification { class, family: Some(family), digest, is_installer: false };
     }
     let (class, family, is_installer) = match installer(&place) {
         Some((family, _)) => (Class::Package, family, true),
-        None if images::is_list(&place) || images::is_signature(&place) => (Class::MutableMetadata, None, false),
+        None if images::is_checksum_file(&place) || images::is_signature(&place) => {
+            (Class::MutableMetadata, None, false)
+        }
         None => (Class::Other, None, false),
     };
-    Classified { class, family, digest: None, is_installer }
+    Classification { class, family, digest: None, is_installer }
 }
 
 /// Returns whether `url` is a checksum file such as `SHA256SUMS`.
-pub fn lists_digests(url: &Url) -> bool {
-    images::is_list(&Place::of(url))
+pub fn is_checksum_file(url: &Url) -> bool {
+    images::is_checksum_file(&UrlPath::of(url))
 }
 
 /// Returns the URL of the checksum file that covers the installer file at `url`, if its installation tree has one.
-pub fn digest_list(url: &Url) -> Option<Url> {
-    let (name, above) = installer(&Place::of(url))?.1.list?;
-    let folder = url.as_str().rsplitn(above + 2, '/').last()?;
-    Url::parse(&format!("{folder}/{name}")).ok()
+pub fn checksum_file_url(url: &Url) -> Option<Url> {
+    let (name, above) = installer(&UrlPath::of(url))?.1.list?;
+    let dir = url.as_str().rsplitn(above + 2, '/').last()?;
+    Url::parse(&format!("{dir}/{name}")).ok()
 }
 
 /// Recognises installer files. URLs with a query string are excluded, because they are usually specific to one client.
-fn installer(place: &Place<'_>) -> Option<(Option<Family>, Installer)> {
-    if place.parameters().next().is_some() || place.name.is_empty() || images::is_list(place) {
+fn installer(place: &UrlPath<'_>) -> Option<(Option<Family>, Installer)> {
+    if place.parameters().next().is_some() || place.name.is_empty() || images::is_checksum_file(place) {
         return None;
     }
     // Try the families in reverse, so that RPM comes last. Its pattern, `boot/x86_64` anywhere in the path, also
@@ -176,13 +178,13 @@ fn installer(place: &Place<'_>) -> Option<(Option<Family>, Installer)> {
     let of_family = Family::ALL
         .iter()
         .rev()
-        .find_map(|family| Some((Some(*family), family.rules().distribution()?.installs(place)?)));
-    of_family.or_else(|| Some((None, images::installs(place)?)))
+        .find_map(|family| Some((Some(*family), family.rules().distribution()?.installer(place)?)));
+    of_family.or_else(|| Some((None, images::installer(place)?)))
 }
 
 /// Detects URLs such as `a.rpm?mirrorlist`, which request information about the file from a redirector. The format of
 /// the response depends on the client's request headers.
-fn asks_about_the_file(place: &Place<'_>) -> bool {
+fn is_info_query(place: &UrlPath<'_>) -> bool {
     place.parameters().any(|parameter| {
         let questions =
             ["mirrorlist", "metalink", "meta4", "torrent", "magnet", "zsync", "btih", "md5", "sha1", "sha256"];
@@ -194,18 +196,19 @@ fn asks_about_the_file(place: &Place<'_>) -> bool {
 /// receives the original URL.
 pub fn cache_key(url: &Url) -> Url {
     let Some(query) = url.query() else { return url.clone() };
-    let place = Place::of(url);
-    let Some(idle) = Family::ALL.iter().find_map(|family| family.rules().distribution()?.idle_parameter(&place)) else {
+    let place = UrlPath::of(url);
+    let Some(idle) = Family::ALL.iter().find_map(|family| family.rules().distribution()?.ignored_parameter(&place))
+    else {
         return url.clone();
     };
     let is_idle = |part: &&str| part.split_once('=').is_some_and(|(name, _)| name == idle);
     let kept: Vec<_> = query.split('&').filter(|part| !is_idle(part)).collect();
-    let question = if kept.is_empty() { "" } else { "?" };
-    url.with_path_and_query(&format!("{}{question}{}", url.path(), kept.join("&"))).unwrap_or_else(|_| url.clone())
+    let request = if kept.is_empty() { "" } else { "?" };
+    url.with_path_and_query(&format!("{}{request}{}", url.path(), kept.join("&"))).unwrap_or_else(|_| url.clone())
 }
 
 /// Strips `ending` from `name`. Returns `None` if `name` has a different ending or nothing would remain.
-pub(super) fn before<'n>(name: &'n str, ending: &str) -> Option<&'n str> {
+pub(super) fn strip_ending<'n>(name: &'n str, ending: &str) -> Option<&'n str> {
     name.strip_suffix(ending).filter(|stem| !stem.is_empty())
 }
 

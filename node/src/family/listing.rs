@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::package::{Promise, bad};
+use super::package::{ExpectedChecksum, invalid_data};
 use crate::content::{Algorithm, Digest};
 
 /// Maximum number of files that top-level metadata may list. Ubuntu lists about ten thousand.
@@ -13,9 +13,9 @@ pub(crate) const FILES_MAX: usize = 200_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
     /// When this version was published according to the repository, in seconds since the Unix epoch.
-    pub made: Option<u64>,
+    pub published: Option<u64>,
     /// The expected checksums of all listed files, keyed by relative path.
-    pub files: BTreeMap<String, Promise>,
+    pub files: BTreeMap<String, ExpectedChecksum>,
     /// The paths of the package indexes. An index appears once for each of its compression formats.
     pub lists: Vec<String>,
     /// The digest of the top-level metadata file, if that file is itself the package index.
@@ -37,7 +37,7 @@ impl Listing {
 
     /// Returns all relative paths of the file with `digest`, including its `by-hash` path if the repository has one.
     pub(crate) fn paths_of<'l>(&'l self, digest: &'l Digest) -> impl Iterator<Item = String> + 'l {
-        let named = self.files.iter().filter(move |(_, promise)| promise.digest == *digest).map(|(path, _)| path);
+        let named = self.files.iter().filter(move |(_, checksum)| checksum.digest == *digest).map(|(path, _)| path);
         named.flat_map(move |path| {
             [Some(path.clone()), self.by_hash.then(|| by_hash(path, digest))].into_iter().flatten()
         })
@@ -55,41 +55,41 @@ impl Listing {
     ///
     /// # Errors
     /// Fails if the listing already has `FILES_MAX` files.
-    pub(super) fn add(&mut self, path: String, promise: Promise, is_list: bool) -> io::Result<()> {
+    pub(super) fn add(&mut self, path: String, checksum: ExpectedChecksum, is_list: bool) -> io::Result<()> {
         if self.files.len() >= FILES_MAX {
-            return Err(bad("the metadata lists too many files"));
+            return Err(invalid_data("the metadata lists too many files"));
         }
         if is_list {
             self.lists.push(path.clone());
         }
-        self.files.insert(path, promise);
+        self.files.insert(path, checksum);
         Ok(())
     }
 }
 
 /// Returns the `by-hash` path under which a mirror can offer the file at `path`.
 pub fn by_hash(path: &str, digest: &Digest) -> String {
-    let folder = path.rfind('/').map_or("", |at| &path[..=at]);
+    let dir = path.rfind('/').map_or("", |at| &path[..=at]);
     let algorithm = match digest.algorithm() {
         Algorithm::Md5 => "MD5Sum".to_owned(),
         other => other.name().to_ascii_uppercase(),
     };
-    format!("{folder}by-hash/{algorithm}/{}", digest.hex())
+    format!("{dir}by-hash/{algorithm}/{}", digest.hex())
 }
 
 /// The directories that a top-level metadata file describes, as URLs without a trailing slash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Below<'u> {
+pub struct RepositoryDirs<'u> {
     /// The directory that the listed files are relative to.
     pub files: &'u str,
     /// The directory that package paths are relative to.
     pub packages: &'u str,
 }
 
-impl<'u> Below<'u> {
+impl<'u> RepositoryDirs<'u> {
     /// Uses the same directory for both the listed files and the packages.
-    pub(crate) fn all(folder: &'u str) -> Self {
-        Self { files: folder, packages: folder }
+    pub(crate) fn all(dir: &'u str) -> Self {
+        Self { files: dir, packages: dir }
     }
 }
 
@@ -105,22 +105,22 @@ pub(crate) fn signed_text(bytes: &[u8]) -> io::Result<&[u8]> {
     };
     let head = [&b"\n\n"[..], b"\n\r\n"].iter().filter_map(|blank| find(blank, 0).map(|at| at + blank.len())).min();
     let (Some(start), Some(end)) = (head, find(b"\n-----BEGIN PGP SIGNATURE-----", 0)) else {
-        return Err(bad("the signature is incomplete"));
+        return Err(invalid_data("the signature is incomplete"));
     };
-    bytes.get(start..end).ok_or_else(|| bad("the signature is incomplete"))
+    bytes.get(start..end).ok_or_else(|| invalid_data("the signature is incomplete"))
 }
 
 /// Returns the first directory name that looks like a release number, such as `41`, `v3.20` or `9-stream`, up to any
 /// hyphen.
-pub(super) fn numbered(folders: &[&str]) -> Option<String> {
+pub(super) fn release_number(dirs: &[&str]) -> Option<String> {
     let is_number = |text: &String| {
         let digits = text.strip_prefix('v').unwrap_or(text);
         digits.starts_with(|c: char| c.is_ascii_digit()) && digits.bytes().all(|b| b.is_ascii_digit() || b == b'.')
     };
-    folders.iter().map(|folder| stem(folder)).find(is_number)
+    dirs.iter().map(|dir| stem(dir)).find(is_number)
 }
 
 /// Returns a directory name up to its first hyphen.
-pub(super) fn stem(folder: &str) -> String {
-    folder.split('-').next().unwrap_or_default().to_owned()
+pub(super) fn stem(dir: &str) -> String {
+    dir.split('-').next().unwrap_or_default().to_owned()
 }

@@ -1,25 +1,25 @@
 //! Package families. Everything specific to one family is in that family's directory, and the rest of the program uses
-//! it through `Rules` and `Metadata`.
+//! it through `FamilyRules` and `Metadata`.
 //!
 //! A family does no I/O and knows nothing about hosts or other families. Paths are classified only by their form, and
 //! the patterns are strict, so that other content passes through unchanged.
 
 mod alpine;
 mod arch;
-mod beginning;
-mod called;
 mod classify;
 mod containers;
 mod deb;
 pub(crate) mod images;
 pub(crate) mod listing;
+mod magic;
+mod naming;
 mod ostree;
 pub(crate) mod package;
-mod place;
 mod python;
 pub mod relation;
 mod rpm;
 pub(crate) mod tar;
+mod url_path;
 mod version;
 mod xml;
 
@@ -27,18 +27,20 @@ use std::cmp::Ordering;
 use std::fmt::Debug;
 use std::io::{self, BufRead};
 
-pub use beginning::{can_be, is_page};
-pub use called::{called, called_by_path, has_version};
-pub use classify::{Class, Classified, Wanted, Which, cache_key, classify, digest_list, lists_digests};
-use classify::{Found, Installer};
-pub use containers::{InRegistry, Kind};
-use listing::Below;
+pub use classify::{
+    Class, Classification, ExpectedContent, VersionSelector, cache_key, checksum_file_url, classify, is_checksum_file,
+};
+use classify::{Installer, PathMatch};
+pub use containers::{Kind, RegistryPath};
+use listing::RepositoryDirs;
 pub use listing::{Listing, by_hash};
-pub(crate) use ostree::Unpacked;
+pub use magic::{is_html, is_plausible};
+pub use naming::{has_version, package_name, package_name_from_path};
+pub(crate) use ostree::FilezHasher;
 pub use ostree::is_libostree;
-pub use package::{Package, Promise, Relations};
-use place::Place;
-use relation::{Comparison, Need, Relation};
+pub use package::{ExpectedChecksum, Package, Relations};
+use relation::{Comparison, Dependency, Relation};
+use url_path::UrlPath;
 
 use crate::os::clock::Timestamp;
 
@@ -54,7 +56,7 @@ macro_rules! families {
             /// All families, in the order in which they are tried when a path is classified.
             pub const ALL: &[Self] = &[$(Self::$family),+];
 
-            fn rules(self) -> &'static dyn Rules {
+            fn rules(self) -> &'static dyn FamilyRules {
                 match self {
                     $(Self::$family => &$rules,)+
                 }
@@ -94,19 +96,19 @@ impl Family {
 }
 
 /// The rules of one family. No method has a default, so each family must state explicitly what it does not support.
-trait Rules: Sync {
+trait FamilyRules: Sync {
     /// Classifies a path if it belongs to this family.
-    fn classify(&self, place: &Place<'_>) -> Found;
+    fn classify(&self, place: &UrlPath<'_>) -> PathMatch;
 
     /// Returns whether a digest in a file name always matches the file's content.
-    fn has_true_digests_in_names(&self) -> bool;
+    fn has_reliable_digests_in_names(&self) -> bool;
 
     /// Returns whether a package's file name includes its version, or `None` if the file is not a package of this
     /// family.
     fn has_version(&self, file: &str) -> Option<bool>;
 
     /// Returns the magic bytes of the family's files, by file name suffix.
-    fn beginnings(&self) -> &'static [Beginning];
+    fn magic_numbers(&self) -> &'static [MagicNumber];
 
     /// Returns the distribution rules, or `None` if the family is not used by a distribution's package manager.
     fn distribution(&self) -> Option<&'static dyn Distribution>;
@@ -115,13 +117,13 @@ trait Rules: Sync {
 /// Additional rules for a family of Linux distributions.
 trait Distribution: Metadata {
     /// Classifies a path as an installer file, if it is one.
-    fn installs(&self, place: &Place<'_>) -> Option<Installer>;
+    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer>;
 
     /// Returns a query parameter that does not affect the content of this URL and is left out of the cache key.
-    fn idle_parameter(&self, place: &Place<'_>) -> Option<&'static str>;
+    fn ignored_parameter(&self, place: &UrlPath<'_>) -> Option<&'static str>;
 
     /// Extracts a package's name and architecture from its directory and file name. Returns `None` for other files.
-    fn called<'f>(&self, folder: &'f str, file: &'f str) -> Option<(&'f str, &'f str)>;
+    fn package_name<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)>;
 
     /// See [`Family::patterns`]. The patterns match every path that `classify` accepts, and almost nothing else.
     fn patterns(&self) -> &'static [&'static str];
@@ -144,7 +146,7 @@ pub struct Client {
     /// Whether it tries its next server after an error. If not, the node has to redirect it.
     pub falls_back: bool,
     /// The lines for manual configuration, with `{node}` as the placeholder for the node's `HOST:PORT`.
-    pub by_hand: &'static str,
+    pub manual_setup: &'static str,
     /// Its part of the setup script: POSIX shell functions whose names start with `name`.
     pub script: &'static str,
     /// The name and source text of each program that the setup script installs on a client.
@@ -165,7 +167,7 @@ pub fn client_of(agent: &[u8]) -> Option<&'static Client> {
 }
 
 /// A set of file name suffixes, and the magic bytes with which such files can start.
-type Beginning = (&'static [&'static str], &'static [&'static [u8]]);
+type MagicNumber = (&'static [&'static str], &'static [&'static [u8]]);
 
 /// Parses top-level metadata into the list of files that it references.
 pub type RootReader = fn(&[u8]) -> io::Result<Listing>;
@@ -174,23 +176,23 @@ pub type RootReader = fn(&[u8]) -> io::Result<Listing>;
 /// indexes that it lists. In some families one file serves both purposes.
 pub trait Metadata: Debug + Sync {
     /// Returns the byte that identifies the family in on-disk indexes. It must never change.
-    fn letter(&self) -> u8;
+    fn format_tag(&self) -> u8;
 
     /// Returns the directories that this top-level metadata file covers, or `None` if the file is not top-level
     /// metadata.
-    fn root<'u>(&self, folder: &'u str, name: &str) -> Option<Below<'u>>;
+    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>>;
 
     /// Returns whether package paths in an index can be relative to a directory above the repository's.
-    fn may_name_from_above(&self) -> bool;
+    fn allows_paths_from_parent(&self) -> bool;
 
     /// Returns the parser for top-level metadata, or `None` if that file is itself the package index.
     fn root_reader(&self) -> Option<RootReader>;
 
     /// Returns where the signature of the top-level metadata file `root` is.
-    fn signature(&self, root: &str) -> Signed;
+    fn signature(&self, root: &str) -> SignatureLocation;
 
     /// For an optional file, returns the name of the top-level metadata that clients can use without it.
-    fn read_without(&self, name: &str) -> Option<&'static str>;
+    fn fallback_root(&self, name: &str) -> Option<&'static str>;
 
     /// Parses a decompressed package index and calls `each` for every package. Missing details of one package do not
     /// prevent the others from being read.
@@ -200,44 +202,44 @@ pub trait Metadata: Debug + Sync {
     fn read(&self, list: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()>;
 
     /// Compares two versions. The order is total, and versions that differ only in notation are equal.
-    fn order(&self, a: &str, b: &str) -> Ordering;
+    fn compare_versions(&self, a: &str, b: &str) -> Ordering;
 
     /// Returns whether a provided `version`, which may be absent, satisfies the comparison with `bound`.
-    fn is_within(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool;
+    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool;
 
     /// Parses a package's dependencies in the syntax of the family's indexes.
-    fn needs<'t>(&self, text: &'t str) -> Vec<Need<'t>>;
+    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>>;
 
     /// Parses the capabilities that a package provides, in the syntax of the family's indexes.
     fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>>;
 
     /// Returns whether `arch` denotes architecture-independent packages.
-    fn is_for_all(&self, arch: &str) -> bool;
+    fn is_arch_independent(&self, arch: &str) -> bool;
 
     /// Returns whether `arch` denotes source packages.
     fn is_source(&self, arch: &str) -> bool;
 
     /// Translates an architecture name from Rust's standard library into the family's name for it.
-    fn machine(&self, arch: &'static str) -> &'static str;
+    fn arch_name(&self, arch: &'static str) -> &'static str;
 
     /// Returns the usual names of top-level metadata. In each row, the first name that exists is used.
     fn usual_roots(&self) -> &'static [&'static [&'static str]];
 
     /// Returns the usual repository paths on a mirror, where `ARCH` stands for the architecture and `*` for a release.
     /// In each row, the first path that exists is used.
-    fn usual_places(&self) -> &'static [&'static [&'static str]];
+    fn usual_layouts(&self) -> &'static [&'static [&'static str]];
 
     /// Returns whether a directory name looks like a release.
-    fn is_release(&self, folder: &str) -> bool;
+    fn is_release(&self, dir: &str) -> bool;
 
     /// Guesses the current releases in this directory, newest first, for servers that have no directory listings.
-    fn likely_releases(&self, folder: &str, now: Timestamp) -> Vec<String>;
+    fn likely_releases(&self, dir: &str, now: Timestamp) -> Vec<String>;
 
     /// Returns whether a machine with this architecture would read the package index at `path`.
     fn is_read_by(&self, machine: &str, path: &str) -> bool;
 
     /// Derives the distribution release from the directories in the path of the top-level metadata.
-    fn release(&self, folders: &[&str]) -> Option<String>;
+    fn release(&self, dirs: &[&str]) -> Option<String>;
 
     /// Returns the file name that the package manager uses in its own cache, if that differs from the name in the
     /// repository.
@@ -246,11 +248,11 @@ pub trait Metadata: Debug + Sync {
 
 /// Where the signature of top-level metadata is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Signed {
+pub enum SignatureLocation {
     /// The signature is embedded in the metadata file.
-    Within,
+    Inline,
     /// The signature is in a separate file, named like the metadata file plus this suffix.
-    Beside(&'static str),
+    Detached(&'static str),
     /// The signature has a format that only the package manager verifies.
     ByClients,
 }

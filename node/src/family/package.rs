@@ -10,14 +10,14 @@ use crate::content::{Algorithm, Digest};
 pub(crate) const VALUE_MAX: usize = 4096;
 
 /// The path component for the parent directory.
-pub(crate) const ABOVE: &str = "../";
+pub(crate) const PARENT_DIR: &str = "../";
 
 /// Maximum number of leading `../` components in a package path.
-const ABOVE_MAX: usize = 16;
+const PARENT_DIRS_MAX: usize = 16;
 
 /// The digest and size that a file must have according to its repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Promise {
+pub struct ExpectedChecksum {
     pub digest: Digest,
     /// The size in bytes. `None` if the source, such as a checksum file, does not give sizes.
     pub size: Option<u64>,
@@ -41,8 +41,8 @@ pub struct Package {
 
 impl Package {
     /// Returns the expected checksum and size, or `None` if the index has no digest for the file.
-    pub fn promise(&self) -> Option<Promise> {
-        self.digest.clone().map(|digest| Promise { digest, size: Some(self.size) })
+    pub fn checksum(&self) -> Option<ExpectedChecksum> {
+        self.digest.clone().map(|digest| ExpectedChecksum { digest, size: Some(self.size) })
     }
 }
 
@@ -55,32 +55,32 @@ pub struct Relations {
     pub recommends: String,
 }
 
-pub(crate) fn bad(what: impl Into<String>) -> io::Error {
+pub(crate) fn invalid_data(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
 /// Normalises a path, so that `./a//b` becomes `a/b`. Fails if it is empty or contains `..` or control characters.
 pub(super) fn checked_path(path: &str) -> io::Result<String> {
-    let short = shortest(path);
+    let short = normalise(path);
     if short.is_empty() || short.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
-        return Err(bad(format!("the path {path:?} points outside the repository")));
+        return Err(invalid_data(format!("the path {path:?} points outside the repository")));
     }
     Ok(short)
 }
 
 /// Works like `checked_path`, but allows leading `../` components. All of Amazon Linux's packages have such paths.
 pub(super) fn checked_package_path(path: &str) -> io::Result<String> {
-    let short = shortest(path);
-    let below = short.trim_start_matches(ABOVE);
+    let short = normalise(path);
+    let below = short.trim_start_matches(PARENT_DIR);
     let above = &short[..short.len() - below.len()];
-    match above.len() <= ABOVE_MAX * ABOVE.len() {
+    match above.len() <= PARENT_DIRS_MAX * PARENT_DIR.len() {
         true => Ok(format!("{above}{}", checked_path(below)?)),
-        false => Err(bad(format!("the path {path:?} points outside any repository"))),
+        false => Err(invalid_data(format!("the path {path:?} points outside any repository"))),
     }
 }
 
 /// Removes empty and `.` components from a path.
-pub(crate) fn shortest(path: &str) -> String {
+pub(crate) fn normalise(path: &str) -> String {
     let parts = path.split('/').filter(|part| !part.is_empty() && *part != ".");
     parts.collect::<Vec<_>>().join("/")
 }
@@ -88,7 +88,7 @@ pub(crate) fn shortest(path: &str) -> String {
 pub(super) fn checked(value: &str) -> io::Result<&str> {
     match value.len() <= VALUE_MAX {
         true => Ok(value),
-        false => Err(bad("a value exceeds the length limit")),
+        false => Err(invalid_data("a value exceeds the length limit")),
     }
 }
 

@@ -33,7 +33,7 @@ impl Comparison {
     }
 
     /// Returns the operator's conventional symbol. Debian's `<<` is shown as `<`.
-    pub const fn sign(self) -> &'static str {
+    pub const fn symbol(self) -> &'static str {
         match self {
             Self::Less => "<",
             Self::AtMost => "<=",
@@ -45,7 +45,7 @@ impl Comparison {
     }
 
     /// Returns whether a version satisfies this operator, where `order` is the result of comparing it with the bound.
-    pub(super) fn fits(self, order: Ordering) -> bool {
+    pub(super) fn accepts(self, order: Ordering) -> bool {
         match self {
             Self::Less => order.is_lt(),
             Self::AtMost => order.is_le(),
@@ -73,38 +73,38 @@ pub struct Relation<'t> {
 impl Relation<'_> {
     /// Returns whether the names that one package provides satisfy this requirement. Each bound can be satisfied by a
     /// different entry.
-    pub fn is_met<'p>(&self, by: &dyn Metadata, provided: impl Iterator<Item = Provided<'p>> + Clone) -> bool {
+    pub fn is_satisfied<'p>(&self, by: &dyn Metadata, provided: impl Iterator<Item = Provided<'p>> + Clone) -> bool {
         let mut named = provided.filter(|provided| provided.name == self.name);
         match &self.bounds[..] {
             [] => named.next().is_some(),
             bounds => bounds
                 .iter()
-                .all(|(comparison, bound)| named.clone().any(|it| by.is_within(it.version, *comparison, bound))),
+                .all(|(comparison, bound)| named.clone().any(|it| by.satisfies(it.version, *comparison, bound))),
         }
     }
 }
 
 /// A dependency that any one of several alternatives satisfies. The preferred alternative comes first.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Need<'t> {
+pub struct Dependency<'t> {
     pub any_of: Vec<Relation<'t>>,
     /// Whether the package also works without this dependency.
     pub is_optional: bool,
 }
 
-impl<'t> From<Relation<'t>> for Need<'t> {
+impl<'t> From<Relation<'t>> for Dependency<'t> {
     fn from(relation: Relation<'t>) -> Self {
         Self { any_of: vec![relation], is_optional: false }
     }
 }
 
-impl fmt::Display for Need<'_> {
+impl fmt::Display for Dependency<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, relation) in self.any_of.iter().enumerate() {
             let or = if i > 0 { " | " } else { "" };
             write!(f, "{or}{}", relation.name)?;
             for (comparison, bound) in &relation.bounds {
-                write!(f, " {} {bound}", comparison.sign())?;
+                write!(f, " {} {bound}", comparison.symbol())?;
             }
         }
         Ok(())
@@ -113,12 +113,12 @@ impl fmt::Display for Need<'_> {
 
 /// Parses dependencies in a family's syntax. Bounds on the same name are merged into one relation, which a single
 /// package must satisfy.
-pub fn needs<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Need<'t>> {
+pub fn needs<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Dependency<'t>> {
     let mut first: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut joined: Vec<Need<'_>> = Vec::new();
+    let mut joined: Vec<Dependency<'_>> = Vec::new();
     for need in of.needs(text) {
         if let ([relation], false) = (&need.any_of[..], need.is_optional) {
-            if let Some(Need { any_of, .. }) = first.get(relation.name).and_then(|index| joined.get_mut(*index)) {
+            if let Some(Dependency { any_of, .. }) = first.get(relation.name).and_then(|index| joined.get_mut(*index)) {
                 any_of[0].bounds.extend(&relation.bounds);
                 continue;
             }
@@ -162,7 +162,7 @@ mod tests {
 
     /// Parses dependencies and formats them as text, with a question mark after optional ones.
     fn shown(of: &dyn Metadata, text: &str) -> Vec<String> {
-        let show = |need: &Need<'_>| format!("{need}{}", if need.is_optional { "?" } else { "" });
+        let show = |need: &Dependency<'_>| format!("{need}{}", if need.is_optional { "?" } else { "" });
         needs(of, text).iter().map(show).collect()
     }
 
@@ -234,7 +234,7 @@ mod tests {
             let of = words(family);
             let provided = provided(of, provided_text);
             let relation = &needs(of, need)[0].any_of[0];
-            assert_eq!(relation.is_met(of, provided.iter().cloned()), expected, "{provided_text} for {need}");
+            assert_eq!(relation.is_satisfied(of, provided.iter().cloned()), expected, "{provided_text} for {need}");
         }
     }
 

@@ -222,9 +222,9 @@ pub(crate) mod tests {
             assert!(read(&right[..end]).is_err(), "{end}");
         }
         for at in [0, 124, 148, 156, 300, 1024] {
-            let mut bent = right.clone();
-            bent[at] ^= 1;
-            assert!(read(&bent).is_err(), "{at}");
+            let mut tampered = right.clone();
+            tampered[at] ^= 1;
+            assert!(read(&tampered).is_err(), "{at}");
         }
         assert!(read(b"").is_err() && read(&[b'x'; 2048]).is_err());
         assert!(read(&entry("x", b'x', &vec![b' '; 100_000])).is_err(), "no end of it");

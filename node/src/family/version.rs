@@ -25,13 +25,18 @@ impl<'v> Evr<'v> {
 
     /// Compares the epoch, version and release with the family's `part` function. A missing release sorts before any
     /// release.
-    pub(super) fn order(&self, other: &Self, part: fn(&[u8], &[u8]) -> Ordering) -> Ordering {
-        self.order_but_missing_release(other, part).then_with(|| self.release.is_some().cmp(&other.release.is_some()))
+    pub(super) fn compare(&self, other: &Self, part: fn(&[u8], &[u8]) -> Ordering) -> Ordering {
+        self.compare_ignoring_missing_release(other, part)
+            .then_with(|| self.release.is_some().cmp(&other.release.is_some()))
     }
 
-    /// Works like [`Self::order`], but ignores the release if only one side has it. This lets version `1.2-3` satisfy
+    /// Works like [`Self::compare`], but ignores the release if only one side has it. This lets version `1.2-3` satisfy
     /// the dependency `foo = 1.2`.
-    pub(super) fn order_but_missing_release(&self, other: &Self, part: fn(&[u8], &[u8]) -> Ordering) -> Ordering {
+    pub(super) fn compare_ignoring_missing_release(
+        &self,
+        other: &Self,
+        part: fn(&[u8], &[u8]) -> Ordering,
+    ) -> Ordering {
         let release = || self.release.zip(other.release).map_or(Ordering::Equal, |(a, b)| part(a, b));
         part(self.epoch, other.epoch).then_with(|| part(self.version, other.version)).then_with(release)
     }
@@ -89,7 +94,7 @@ pub(super) mod tests {
         #[test]
         fn every_order_is_total(a in any_version(), b in any_version(), c in any_version()) {
             for metadata in Family::ALL.iter().filter_map(|family| family.metadata()) {
-                let order = |a: &str, b: &str| metadata.order(a, b);
+                let order = |a: &str, b: &str| metadata.compare_versions(a, b);
                 prop_assert_eq!(order(&a, &a), Ordering::Equal);
                 prop_assert_eq!(order(&a, &b), order(&b, &a).reverse());
                 let mut sorted = [&a, &b, &c];
@@ -99,7 +104,7 @@ pub(super) mod tests {
                     prop_assert_eq!(order(sorted[0], sorted[2]), order(sorted[1], sorted[2]));
                 }
                 for comparison in [Comparison::AtLeast, Comparison::BeginsWith] {
-                    let _ = metadata.is_within(Some(&a), comparison, &b);
+                    let _ = metadata.satisfies(Some(&a), comparison, &b);
                 }
             }
         }

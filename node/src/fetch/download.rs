@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::gaps::SideRequests;
-use super::peers::Ties;
-use super::reader::could_not_be_kept;
-use super::{Fetcher, Pace, Reader};
-use crate::cluster::site::Grant;
+use super::peers::ClusterState;
+use super::reader::is_store_failure;
+use super::{Fetcher, PrefetchThrottle, Reader};
+use crate::cluster::site::DownloadLease;
 use crate::cluster::source::PeerSource;
 use crate::content::{KeyHash, Url};
 use crate::family::Class;
@@ -22,25 +22,25 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::rules::Version;
-use crate::rules::resume::{self, Part, RangeRequest};
-use crate::store::{Entry, Growing, ObjectId, Plan};
+use crate::rules::resume::{self, BodyPosition, RangeRequest};
+use crate::store::{Entry, ObjectId, ObjectPlan, PartialObject};
 use crate::telemetry::{Hierarchy, Telemetry, status};
-use crate::upstream::{Answer, Patience, Request};
+use crate::upstream::{Request, Timeouts, UpstreamResponse};
 
 /// The number of trailing bytes that are withheld from readers until the expected digest has been verified.
-pub const HELD_BACK: u64 = 64 * 1024;
+pub const HELD_BACK_BYTES: u64 = 64 * 1024;
 
 /// A download counts as trickling if it averages fewer bytes per second than this after `TRICKLE_AFTER`.
-const TRICKLE: u64 = 100;
+const TRICKLE_RATE: u64 = 100;
 const TRICKLE_AFTER: Duration = Duration::from_secs(60);
 
 /// With this many downloads in progress, clients get the end of a new one only after it is committed to the cache. This
 /// keeps a client that requests many small files from outrunning the disk.
-pub(super) const CROWD: usize = 64;
+pub(super) const BUSY_DOWNLOADS: usize = 64;
 
 /// The source of a download: an upstream server, or a peer.
 pub enum Source {
-    Upstream(Box<Answer>),
+    Upstream(Box<UpstreamResponse>),
     Peer(Box<PeerSource>),
 }
 
@@ -48,7 +48,7 @@ impl Source {
     /// Returns the next bytes, or `None` at a proper end. They are counted in `telemetry`, if it is given.
     pub(super) async fn chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
         let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
-            Self::Upstream(answer) => (answer.body.chunk().await?, Telemetry::received_from_upstream),
+            Self::Upstream(response) => (response.body.chunk().await?, Telemetry::received_from_upstream),
             Self::Peer(peer) => (peer.chunk().await?, Telemetry::received_from_peers),
         };
         if let (Some(chunk), Some(telemetry)) = (&chunk, telemetry) {
@@ -60,7 +60,7 @@ impl Source {
     /// Returns whether the end of the body is marked by something other than the connection closing.
     pub(super) fn has_end(&self) -> bool {
         match self {
-            Self::Upstream(answer) => answer.body.has_end(),
+            Self::Upstream(response) => response.body.has_end(),
             Self::Peer(_) => true,
         }
     }
@@ -68,7 +68,7 @@ impl Source {
     /// Returns the host or peer name to use in error messages.
     pub(super) fn host(&self) -> String {
         match self {
-            Self::Upstream(answer) => answer.url.host().to_owned(),
+            Self::Upstream(response) => response.url.host().to_owned(),
             Self::Peer(peer) => peer.name().to_owned(),
         }
     }
@@ -76,7 +76,7 @@ impl Source {
     /// Describes the source for `status` and the access log.
     pub(super) fn via(&self) -> String {
         match self {
-            Self::Upstream(answer) => answer.via.to_string(),
+            Self::Upstream(response) => response.via.to_string(),
             Self::Peer(peer) => Hierarchy::Sibling(peer.name()).to_string(),
         }
     }
@@ -84,26 +84,26 @@ impl Source {
 
 /// The parameters for starting a download.
 pub struct NewDownload {
-    pub plan: Plan,
-    /// Supplies the content, or the remainder if `taken_up` is set.
+    pub plan: ObjectPlan,
+    /// Supplies the content, or the remainder if `resumed` is set.
     pub source: Source,
     /// A partial download to resume.
-    pub taken_up: Option<Arc<Growing>>,
+    pub resumed: Option<Arc<PartialObject>>,
     /// The download lease, if one was needed.
-    pub grant: Option<Grant>,
+    pub lease: Option<DownloadLease>,
     /// The expected object ID, if a peer has reported one.
     pub object: Option<ObjectId>,
     /// The key under which the peer has the content. It can be the key of a URL where the plan has that of a digest.
     pub peer_key: Option<KeyHash>,
-    pub terms: Terms,
+    pub options: DownloadOptions,
 }
 
 /// Options that stay fixed for the lifetime of a download.
-pub struct Terms {
+pub struct DownloadOptions {
     /// All URLs of the content, in order of preference. A retry starts with the first.
     pub sources: Vec<Url>,
     /// The headers of the original request, without ranges and conditions. Requests for missing parts reuse them.
-    pub fields: HeaderMap,
+    pub headers: HeaderMap,
     /// Whether to cache the content. Content that peers have and that is rarely requested here is only passed through.
     pub keep: bool,
     /// Whether the download is a replica that no client requested. It falls back to upstream only if a reader joins.
@@ -114,35 +114,42 @@ pub struct Terms {
     /// Called when the download ends, before readers are notified or get the withheld bytes.
     pub on_complete: Option<OnComplete>,
     /// Throttles the download while it has no readers. `None` means full speed.
-    pub pace: Option<Arc<Pace>>,
+    pub throttle: Option<Arc<PrefetchThrottle>>,
 }
 
 /// A callback that receives the cached entry or the error when a download ends. It must not block.
 pub(super) type OnComplete = Box<dyn Fn(Result<&Arc<Entry>, &Fault>) + Send + Sync>;
 
 /// The reason why a download could not start, and the upstream response if it can still be passed through.
-pub(super) type NotBegun = (Fault, Option<Box<Answer>>);
+pub(super) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
 
 impl NewDownload {
     /// Creates the parameters for an unthrottled download that starts from the beginning and is cached.
-    pub fn new(plan: Plan, source: Source, sources: Vec<Url>, fields: HeaderMap) -> Self {
-        let terms =
-            Terms { sources, fields, keep: true, is_copy: false, hold_back: false, on_complete: None, pace: None };
-        Self { plan, source, taken_up: None, grant: None, object: None, peer_key: None, terms }
+    pub fn new(plan: ObjectPlan, source: Source, sources: Vec<Url>, headers: HeaderMap) -> Self {
+        let options = DownloadOptions {
+            sources,
+            headers,
+            keep: true,
+            is_copy: false,
+            hold_back: false,
+            on_complete: None,
+            throttle: None,
+        };
+        Self { plan, source, resumed: None, lease: None, object: None, peer_key: None, options }
     }
 }
 
 /// A download that is in progress or has just ended.
 pub struct Download {
     pub(super) fetcher: Fetcher,
-    pub(super) growing: Arc<Growing>,
-    pub terms: Terms,
+    pub(super) growing: Arc<PartialObject>,
+    pub options: DownloadOptions,
     pub started: Timestamp,
     /// Set when the download ends.
     pub(super) outcome: OnceLock<Result<Arc<Entry>, Fault>>,
-    pub(super) ties: Mutex<Ties>,
+    pub(super) cluster: Mutex<ClusterState>,
     /// Notified when bytes arrive, when readers join or leave, and when the download ends.
-    pub(super) news: Notify,
+    pub(super) updates: Notify,
     pub(super) readers: AtomicUsize,
     pub(super) had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
@@ -153,44 +160,44 @@ pub struct Download {
 
 impl Download {
     /// Creates the file and registers the download. Blocks on disk I/O.
-    pub(super) fn begin(fetcher: &Fetcher, new: NewDownload) -> Result<(Arc<Self>, Source), NotBegun> {
-        let (store, plan, mut source, mut terms) = (&fetcher.handles().store, new.plan, new.source, new.terms);
+    pub(super) fn begin(fetcher: &Fetcher, new: NewDownload) -> Result<(Arc<Self>, Source), StartFailure> {
+        let (store, plan, mut source, mut options) = (&fetcher.handles().store, new.plan, new.source, new.options);
         let is_from_peer = matches!(source, Source::Peer(_));
         // Do not cache a duplicate of a peer's object if that would evict the site's only copy of another object.
         let is_duplicate = is_from_peer && plan.class == Class::Package;
-        terms.keep &= !is_duplicate || store.has_room_for_duplicate(&plan.key, plan.total.unwrap_or(0));
-        if terms.is_copy && !terms.keep {
+        options.keep &= !is_duplicate || store.make_space_for_duplicate(&plan.key, plan.total.unwrap_or(0));
+        if options.is_copy && !options.keep {
             let detail = "storing a replica would evict files that no other node has".into();
             return Err((Fault::new(Cause::DiskFull { detail }), None));
         }
         // If the disk refuses the content, readers can still get it from the peers that have it.
-        let for_readers = (is_from_peer && !terms.is_copy).then(|| plan.clone());
-        let growing = match (new.taken_up.map_or_else(|| store.begin(plan), Ok), for_readers) {
+        let for_readers = (is_from_peer && !options.is_copy).then(|| plan.clone());
+        let growing = match (new.resumed.map_or_else(|| store.begin(plan), Ok), for_readers) {
             (Ok(growing), _) => growing,
-            (Err(fault), Some(plan)) if could_not_be_kept(&fault) => {
-                terms.keep = false;
+            (Err(fault), Some(plan)) if is_store_failure(&fault) => {
+                options.keep = false;
                 store.begin_refused(plan, fault)
             }
             (Err(fault), _) => {
-                let answer = match source {
-                    Source::Upstream(answer) => Some(answer),
+                let response = match source {
+                    Source::Upstream(response) => Some(response),
                     Source::Peer(_) => None,
                 };
-                return Err((fault, answer));
+                return Err((fault, response));
             }
         };
-        if !terms.keep {
+        if !options.keep {
             // Readers use the open file, so it can be unlinked now.
             growing.discard();
         }
         // The response may have been requested with the longer stall timeout of pass-through bodies.
-        if let Source::Upstream(answer) = &mut source {
-            answer.body.set_patience(Patience::OF_CLIENTS.stall);
+        if let Source::Upstream(response) = &mut source {
+            response.body.set_stall_timeout(Timeouts::LIKE_CLIENTS.stall);
         }
-        let is_crowded = fetcher.handles().downloads.in_progress().len() >= CROWD;
-        terms.hold_back |= growing.plan().digest.is_some() || is_crowded;
-        let ties = Ties::begin(&source, new.grant, new.object, new.peer_key);
-        let download = Self::new(fetcher, growing, terms, ties, &source);
+        let is_crowded = fetcher.handles().downloads.in_progress().len() >= BUSY_DOWNLOADS;
+        options.hold_back |= growing.plan().digest.is_some() || is_crowded;
+        let cluster = ClusterState::begin(&source, new.lease, new.object, new.peer_key);
+        let download = Self::new(fetcher, growing, options, cluster, &source);
         fetcher.handles().downloads.in_progress().insert(download.key(), download.clone());
         Ok((download, source))
     }
@@ -200,19 +207,31 @@ impl Download {
         // The reader handles this like a disk that refuses the content.
         let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
         let growing = fetcher.handles().store.begin_refused(new.plan, not_stored.clone());
-        let download = Self::new(fetcher, growing, Terms { keep: false, ..new.terms }, Ties::default(), &new.source);
+        let download = Self::new(
+            fetcher,
+            growing,
+            DownloadOptions { keep: false, ..new.options },
+            ClusterState::default(),
+            &new.source,
+        );
         let _ = download.outcome.set(Err(not_stored));
         Reader::of_response(download, new.source)
     }
 
-    fn new(fetcher: &Fetcher, growing: Arc<Growing>, terms: Terms, ties: Ties, source: &Source) -> Arc<Self> {
+    fn new(
+        fetcher: &Fetcher,
+        growing: Arc<PartialObject>,
+        options: DownloadOptions,
+        cluster: ClusterState,
+        source: &Source,
+    ) -> Arc<Self> {
         Arc::new(Self {
             fetcher: fetcher.clone(),
-            terms,
+            options,
             started: fetcher.handles().clock.now(),
             outcome: OnceLock::new(),
-            ties: Mutex::new(ties),
-            news: Notify::new(),
+            cluster: Mutex::new(cluster),
+            updates: Notify::new(),
             readers: AtomicUsize::new(0),
             had_readers: AtomicBool::new(false),
             trickles: AtomicBool::new(false),
@@ -224,14 +243,14 @@ impl Download {
 
     /// Returns whether the download has ended because the store could not take it. Its readers still get the content.
     pub fn was_refused_by_store(&self) -> bool {
-        self.outcome.get().is_some_and(|outcome| outcome.as_ref().is_err_and(could_not_be_kept))
+        self.outcome.get().is_some_and(|outcome| outcome.as_ref().is_err_and(is_store_failure))
     }
 
     pub fn key(&self) -> KeyHash {
         self.growing.plan().key
     }
 
-    pub fn plan(&self) -> &Plan {
+    pub fn plan(&self) -> &ObjectPlan {
         self.growing.plan()
     }
 
@@ -259,19 +278,19 @@ impl Download {
     }
 
     /// Requests a range of this version from upstream, with the headers of the original request.
-    pub(super) async fn ask_upstream(
+    pub(super) async fn request_range(
         &self,
         url: &Url,
         version: Version<'_>,
-        question: &RangeRequest,
+        query: &RangeRequest,
         same_source: bool,
-    ) -> Result<(Answer, Part), Fault> {
-        let mut fields = self.terms.fields.clone();
-        fields.extend(question.fields.clone());
-        let request = Request::new(Method::GET, url.clone(), fields);
-        let answer = self.fetcher.handles().upstreams.fetch_known(request, version.digest.is_some()).await?;
-        let part = resume::part(version, question, url.host(), answer.status, &answer.fields, same_source)?;
-        Ok((answer, part))
+    ) -> Result<(UpstreamResponse, BodyPosition), Fault> {
+        let mut headers = self.options.headers.clone();
+        headers.extend(query.headers.clone());
+        let request = Request::new(Method::GET, url.clone(), headers);
+        let response = self.fetcher.handles().upstreams.fetch_known(request, version.digest.is_some()).await?;
+        let part = resume::body_position(version, query, url.host(), response.status, &response.headers, same_source)?;
+        Ok((response, part))
     }
 
     pub(super) fn status(&self, now: Timestamp) -> status::Download {
@@ -287,12 +306,12 @@ impl Download {
     }
 
     /// Reports progress to the nodes that wait for this download, and updates `trickles`.
-    pub(super) fn progressed(&self) {
-        if let Some(grant) = &mut self.ties.lock().grant {
-            grant.progressed();
+    pub(super) fn report_progress(&self) {
+        if let Some(lease) = &mut self.cluster.lock().download_lease {
+            lease.report_progress();
         }
         let time = self.fetcher.handles().clock.now().since(self.started);
-        let trickles = time >= TRICKLE_AFTER && self.growing.present_bytes() < TRICKLE * time.as_secs();
+        let trickles = time >= TRICKLE_AFTER && self.growing.present_bytes() < TRICKLE_RATE * time.as_secs();
         self.trickles.store(trickles, Ordering::Relaxed);
     }
 
@@ -300,14 +319,14 @@ impl Download {
     /// are withheld.
     pub(super) fn readable_until(&self, offset: u64) -> u64 {
         let present = self.growing.present_until(offset);
-        if matches!(self.outcome.get(), Some(Ok(_))) || !self.terms.hold_back {
+        if matches!(self.outcome.get(), Some(Ok(_))) || !self.options.hold_back {
             return present;
         }
-        let limit = self.growing.total().unwrap_or(present).saturating_sub(HELD_BACK);
+        let limit = self.growing.total().unwrap_or(present).saturating_sub(HELD_BACK_BYTES);
         present.min(limit).max(offset)
     }
 
-    pub(super) fn is_read(&self) -> bool {
+    pub(super) fn has_readers(&self) -> bool {
         self.readers.load(Ordering::Relaxed) > 0
     }
 
@@ -316,20 +335,20 @@ impl Download {
     pub(super) fn worth_finishing(&self) -> bool {
         let present = self.growing.present_bytes();
         match self.growing.total() {
-            _ if self.is_read() => true,
+            _ if self.has_readers() => true,
             // New readers wait for a complete download to be committed, so the commit must not wait for a reader.
             _ if self.is_complete() => true,
-            _ if !self.terms.keep || self.trickles.load(Ordering::Relaxed) => false,
+            _ if !self.options.keep || self.trickles.load(Ordering::Relaxed) => false,
             None => false,
             Some(total) => self.plan().class != Class::Other || present >= total / 2,
         }
     }
 
     /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether it did.
-    pub(super) fn begin_anew(&self) -> bool {
-        let shown =
-            self.growing.total().is_none_or(|total| total > HELD_BACK) && self.had_readers.load(Ordering::Relaxed);
-        !shown && self.growing.forget_all()
+    pub(super) fn restart(&self) -> bool {
+        let shown = self.growing.total().is_none_or(|total| total > HELD_BACK_BYTES)
+            && self.had_readers.load(Ordering::Relaxed);
+        !shown && self.growing.reset()
     }
 
     /// Returns whether all bytes have been received.
@@ -344,20 +363,20 @@ impl Download {
 
     /// Waits until `look` returns a value. It is called again whenever bytes arrive, readers join or leave, or the
     /// download ends.
-    pub(super) async fn until<T>(&self, mut look: impl FnMut() -> Option<T>) -> T {
+    pub(super) async fn wait_until<T>(&self, mut look: impl FnMut() -> Option<T>) -> T {
         loop {
-            let mut news = std::pin::pin!(self.news.notified());
-            news.as_mut().enable();
+            let mut updated = std::pin::pin!(self.updates.notified());
+            updated.as_mut().enable();
             if let Some(found) = look() {
                 return found;
             }
-            news.await;
+            updated.await;
         }
     }
 
     /// Waits until the download has succeeded or failed.
     pub async fn completed(&self) {
-        self.until(|| self.outcome.get().map(drop)).await;
+        self.wait_until(|| self.outcome.get().map(drop)).await;
     }
 
     /// Waits until the download has ended, and returns the cached entry if there is one.
@@ -386,7 +405,7 @@ impl Download {
             })
             .await;
         }
-        if let Some(on_complete) = self.terms.on_complete.as_ref().filter(|_| self.terms.keep) {
+        if let Some(on_complete) = self.options.on_complete.as_ref().filter(|_| self.options.keep) {
             on_complete(outcome.as_ref());
         }
         let mut in_progress = self.fetcher.handles().downloads.in_progress();
@@ -396,11 +415,11 @@ impl Download {
         }
         drop(in_progress);
         // Release the lease after unlocking, because the site takes its own lock.
-        let grant = self.ties.lock().grant.take();
-        if let (Some(grant), Ok(_), true) = (grant, &outcome, self.terms.keep) {
-            grant.stored();
+        let lease = self.cluster.lock().download_lease.take();
+        if let (Some(lease), Ok(_), true) = (lease, &outcome, self.options.keep) {
+            lease.report_stored();
         }
         let _ = self.outcome.set(outcome);
-        self.news.notify_waiters();
+        self.updates.notify_waiters();
     }
 }

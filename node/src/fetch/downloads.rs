@@ -16,7 +16,7 @@ use crate::store::{Blob, Entry, ObjectId};
 use crate::telemetry::status;
 
 /// New readers cannot join a download of unknown length once it exceeds this many bytes.
-const ENDLESS: u64 = 8 * 1024 * 1024;
+const UNKNOWN_LENGTH_MAX: u64 = 8 * 1024 * 1024;
 
 /// The node's pending fetches and running downloads, by key. Cheap to clone.
 #[derive(Clone, Default)]
@@ -43,8 +43,9 @@ impl Downloads {
     pub fn join(&self, key: &KeyHash) -> Option<Arc<Download>> {
         // Do not join a long body of unknown length, which may never end, or a trickling download, which a new
         // connection may overtake.
-        let endless =
-            |download: &Download| download.growing.total().is_none() && download.growing.present_until(0) > ENDLESS;
+        let endless = |download: &Download| {
+            download.growing.total().is_none() && download.growing.present_until(0) > UNKNOWN_LENGTH_MAX
+        };
         let is_worth_it = |download: &&Arc<Download>| !endless(download) && !download.trickles.load(Ordering::Relaxed);
         self.in_progress().get(key).filter(is_worth_it).cloned()
     }
@@ -65,7 +66,7 @@ impl Downloads {
     }
 
     /// Detaches a download, so that it is not cached and gets no new readers. Existing readers continue.
-    pub fn disown(&self, key: &KeyHash) {
+    pub fn detach(&self, key: &KeyHash) {
         let download = self.in_progress().remove(key);
         if let Some(download) = download {
             download.growing.discard();
@@ -73,15 +74,15 @@ impl Downloads {
     }
 
     /// Detaches all downloads whose URL starts with `prefix`.
-    pub fn disown_below(&self, prefix: &str) {
+    pub fn detach_prefix(&self, prefix: &str) {
         let is_below = |download: &Download| download.plan().url.as_str().starts_with(prefix);
         let running = self.in_progress().iter().map(|(key, download)| (*key, download.clone())).collect::<Vec<_>>();
-        running.iter().filter(|(_, download)| is_below(download)).for_each(|(key, _)| self.disown(key));
+        running.iter().filter(|(_, download)| is_below(download)).for_each(|(key, _)| self.detach(key));
     }
 
     /// Returns whether any download from upstream has a reader.
-    pub(super) fn clients_download(&self) -> bool {
-        self.in_progress().values().any(|download| download.is_read() && download.peer().is_none())
+    pub(super) fn has_waiting_clients(&self) -> bool {
+        self.in_progress().values().any(|download| download.has_readers() && download.peer().is_none())
     }
 
     /// Returns the downloads in progress.
@@ -133,7 +134,7 @@ impl Downloads {
 }
 
 /// The content that this node has for a key.
-pub enum Local {
+pub enum LocalContent {
     Nothing,
     Stored(Arc<Entry>, Arc<Blob>),
     Growing(Box<Reader>),
@@ -145,7 +146,7 @@ impl Fetcher {
     ///
     /// # Errors
     /// Fails if the cached object cannot be read.
-    pub async fn here(&self, key: &KeyHash, known: Option<ObjectId>) -> Result<Local, Fault> {
+    pub async fn local_content(&self, key: &KeyHash, known: Option<ObjectId>) -> Result<LocalContent, Fault> {
         let announcement = self.handles().downloads.0.announcements.lock().get(key).cloned();
         if let Some(mut end) = announcement {
             // The sender never sends, so this returns when it is dropped.
@@ -154,13 +155,13 @@ impl Fetcher {
         if let Some(download) = self.handles().downloads.join_in_progress(key).await
             && (known.is_none() || known == download.expected())
         {
-            return Ok(Local::Growing(Box::new(download.reader())));
+            return Ok(LocalContent::Growing(Box::new(download.reader())));
         }
-        let Some(entry) = self.handles().store.lookup(*key).await? else { return Ok(Local::Nothing) };
+        let Some(entry) = self.handles().store.lookup(*key).await? else { return Ok(LocalContent::Nothing) };
         if known.is_some_and(|known| known != entry.object) {
-            return Ok(Local::Nothing);
+            return Ok(LocalContent::Nothing);
         }
         let blob = self.handles().store.open_blob(&entry).await?;
-        Ok(Local::Stored(entry, blob))
+        Ok(LocalContent::Stored(entry, blob))
     }
 }

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
 
-use super::peers::FIRST_BYTE;
+use super::peers::FIRST_BYTE_TIMEOUT;
 use super::{Download, Source};
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::rules::resume;
 
 /// How long a download that is not worth finishing waits for a reader before it is abandoned.
-const LONELY_MAX: Duration = Duration::from_secs(30);
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a download of unknown length waits for a new reader after the last one has left.
-const ENDLESS_LONELY_MAX: Duration = Duration::from_secs(1);
+const UNREAD_TIMEOUT_UNKNOWN_LENGTH: Duration = Duration::from_secs(1);
 
 /// A reader that is this many bytes ahead of the download gets a side request for its range.
 const FAR_AHEAD: u64 = 1024 * 1024;
@@ -36,7 +36,7 @@ pub(super) struct SideRequests {
     wanted: VecDeque<Range<u64>>,
     /// Whether the remainder has been queued because the source stalled.
     paused: bool,
-    pub(super) under_way: Vec<Range<u64>>,
+    pub(super) in_progress: Vec<Range<u64>>,
     /// Set after a side request fails, for example because the source ignores `Range` or has no validator for
     /// `If-Range`.
     impossible: bool,
@@ -46,17 +46,17 @@ pub(super) struct SideRequests {
 impl Download {
     /// Returns whether the index `source`, which wraps around the source list, refers to the original source.
     pub(super) fn began_with(&self, source: usize) -> bool {
-        source.is_multiple_of(self.terms.sources.len().max(1))
+        source.is_multiple_of(self.options.sources.len().max(1))
     }
 
     /// Returns the first part of `gap` that no side request is fetching.
     pub(super) fn free_part(&self, gap: Range<u64>) -> Option<Range<u64>> {
         let side = self.side.lock();
         let mut start = gap.start;
-        while let Some(busy) = side.under_way.iter().find(|r| r.contains(&start)) {
+        while let Some(busy) = side.in_progress.iter().find(|r| r.contains(&start)) {
             start = busy.end;
         }
-        let end = side.under_way.iter().map(|r| r.start).filter(|s| *s > start).min().unwrap_or(gap.end).min(gap.end);
+        let end = side.in_progress.iter().map(|r| r.start).filter(|s| *s > start).min().unwrap_or(gap.end).min(gap.end);
         (start < end).then_some(start..end)
     }
 
@@ -77,7 +77,7 @@ impl Download {
     }
 
     /// Returns how many bytes can be written at offset `at` before reaching bytes that are already present.
-    pub(super) fn room_at(&self, at: u64) -> u64 {
+    pub(super) fn writable_at(&self, at: u64) -> u64 {
         let Some(total) = self.growing.total() else { return u64::MAX };
         match self.growing.missing(at..total) {
             Some(gap) if gap.start == at => gap.end - at,
@@ -85,32 +85,32 @@ impl Download {
         }
     }
 
-    pub(super) async fn wait_for_news(&self) {
+    pub(super) async fn wait_for_update(&self) {
         // A missed wake-up costs at most this long.
-        let _ = tokio::time::timeout(Duration::from_millis(100), self.news.notified()).await;
+        let _ = tokio::time::timeout(Duration::from_millis(100), self.updates.notified()).await;
     }
 
     /// Waits until the download is worth finishing again, usually because a reader has joined. Fails after a timeout.
-    pub(super) async fn wait_for_a_reader(&self) -> Result<(), Fault> {
-        let somebody = self.until(|| self.worth_finishing().then_some(()));
+    pub(super) async fn wait_for_reader(&self) -> Result<(), Fault> {
+        let somebody = self.wait_until(|| self.worth_finishing().then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
         let endless = self.growing.total().is_none() && self.had_readers.load(Ordering::Relaxed);
-        let patience = if endless { ENDLESS_LONELY_MAX } else { LONELY_MAX };
-        tokio::time::timeout(patience, somebody)
+        let timeout = if endless { UNREAD_TIMEOUT_UNKNOWN_LENGTH } else { UNREAD_TIMEOUT };
+        tokio::time::timeout(timeout, somebody)
             .await
             .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
     }
 
     /// Queues a side request for a range that a reader is waiting for, if it is far ahead of the main transfer.
-    pub(super) fn want(&self, range: Range<u64>) {
+    pub(super) fn request_range_if_far(&self, range: Range<u64>) {
         let front = self.growing.present_until(0);
         let Some(total) = self.growing.total() else { return };
         if range.start < front.saturating_add(FAR_AHEAD) || range.start >= total {
             return;
         }
         let mut side = self.side.lock();
-        let is_known = side.under_way.iter().chain(&side.wanted).any(|known| known.contains(&range.start));
+        let is_known = side.in_progress.iter().chain(&side.wanted).any(|known| known.contains(&range.start));
         // If the queue is full, the reader waits until the main transfer reaches its range.
         if !side.impossible && !is_known && side.wanted.len() < WANTED_MAX {
             side.wanted.push_back(range.start..range.end.min(total));
@@ -119,7 +119,7 @@ impl Download {
     }
 
     /// Queues a side request for the remainder, if possible, because the source has stalled at offset `at`.
-    pub(super) fn want_beside(&self, at: u64) {
+    pub(super) fn request_rest(&self, at: u64) {
         let Some(total) = self.growing.total() else { return };
         let mut side = self.side.lock();
         if !side.impossible {
@@ -142,56 +142,61 @@ pub(super) async fn side_requests(download: Arc<Download>) {
         };
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let Some(gap) = download.growing.missing(wanted).and_then(|gap| download.free_part(gap)) else { continue };
-        download.side.lock().under_way.push(gap.clone());
+        download.side.lock().in_progress.push(gap.clone());
         let download = download.clone();
         tasks::spawn("side request", async move {
             let fetched = {
                 let (download, gap) = (download.clone(), gap.clone());
                 tasks::on_own_thread("side request", async move {
-                    download.fetcher.handles().downloads.unless_stopping(&download, fetch_aside(&download, gap)).await
+                    download
+                        .fetcher
+                        .handles()
+                        .downloads
+                        .unless_stopping(&download, fetch_side_range(&download, gap))
+                        .await
                 })
                 .await
             };
-            download.side.lock().under_way.retain(|r| *r != gap);
+            download.side.lock().in_progress.retain(|r| *r != gap);
             if !matches!(fetched, Ok(Some(Ok(())))) {
                 download.side.lock().impossible = true;
             }
-            download.news.notify_waiters();
+            download.updates.notify_waiters();
             drop(permit);
         });
     }
 }
 
-async fn fetch_aside(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
+async fn fetch_side_range(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
     if let Some(peer) = download.peer() {
-        let opened = download.open_at_peer(peer, &gap, FIRST_BYTE).await;
+        let opened = download.open_at_peer(peer, &gap, FIRST_BYTE_TIMEOUT).await;
         let (peer, _) = opened.ok_or_else(|| Fault::internal("the peer did not serve the requested range"))?;
-        return write_aside(download, Source::Peer(Box::new(peer)), gap).await;
+        return write_side_range(download, Source::Peer(Box::new(peer)), gap).await;
     }
     let version = download.version();
-    if resume::strong_validator(version.fields).is_none() && version.digest.is_none() {
+    if resume::strong_validator(version.headers).is_none() && version.digest.is_none() {
         return Err(Fault::internal("the file has no strong validator or digest to identify its version"));
     }
     // Switch to another mirror only if a digest can confirm that it has the same content.
-    let sources = &download.terms.sources;
+    let sources = &download.options.sources;
     let elsewhere = download.side.lock().paused && version.digest.is_some();
     let url = sources.get(usize::from(elsewhere)).or(sources.first());
     let Some(url) = url else { return Err(Fault::internal("the download has no source")) };
-    let question = resume::question(version, gap.start, Some(gap.end), true);
-    let (answer, part) = download.ask_upstream(url, version, &question, true).await?;
+    let request = resume::range_request(version, gap.start, Some(gap.end), true);
+    let (response, part) = download.request_range(url, version, &request, true).await?;
     if part.at != gap.start {
         return Err(Fault::internal("the source does not support range requests"));
     }
-    write_aside(download, Source::Upstream(Box::new(answer)), gap).await
+    write_side_range(download, Source::Upstream(Box::new(response)), gap).await
 }
 
-async fn write_aside(download: &Download, mut source: Source, gap: Range<u64>) -> Result<(), Fault> {
+async fn write_side_range(download: &Download, mut source: Source, gap: Range<u64>) -> Result<(), Fault> {
     let mut at = gap.start;
     while let Some(chunk) = source.chunk(Some(&download.fetcher.handles().telemetry)).await? {
         let fits = chunk.len().min(usize::try_from(gap.end - at).unwrap_or(usize::MAX));
         let is_new = download.growing.write_at(at, &chunk[..fits])?;
         at += fits as u64;
-        download.news.notify_waiters();
+        download.updates.notify_waiters();
         if !is_new || download.growing.missing(at..gap.end).is_none() {
             // The range is complete, or the main transfer has overtaken this request.
             break;

@@ -8,39 +8,39 @@ use bytes::Bytes;
 use super::Download;
 use crate::fault::Fault;
 use crate::os::tasks;
-use crate::store::Growing;
+use crate::store::PartialObject;
 
 /// Content larger than this many bytes uses a background thread. For smaller content, the thread costs more than it
 /// saves.
-const HASH_BEHIND: u64 = 1024 * 1024;
+const BACKGROUND_HASH_MIN: u64 = 1024 * 1024;
 
 /// Hashes bytes while they are still in memory, because reading them back costs half as much as computing BLAKE3.
 ///
 /// Verifying an expected digest takes several times longer, so for large content a background thread does the hashing
 /// and only the commit waits for it. That thread also records the download's progress, which blocks on the disk.
 pub(super) struct Hasher {
-    growing: Arc<Growing>,
-    behind: OnceLock<Behind>,
+    growing: Arc<PartialObject>,
+    background: OnceLock<BackgroundHasher>,
 }
 
 /// The channel that wakes the background thread, and the thread's join handle.
-type Behind = (mpsc::SyncSender<()>, tokio::task::JoinHandle<Result<(), Fault>>);
+type BackgroundHasher = (mpsc::SyncSender<()>, tokio::task::JoinHandle<Result<(), Fault>>);
 
 impl Hasher {
     pub(super) fn new(download: &Download) -> Self {
-        Self { growing: download.growing.clone(), behind: OnceLock::new() }
+        Self { growing: download.growing.clone(), background: OnceLock::new() }
     }
 
     /// Hashes `parts`, which have just been written at `offset`, or wakes the background thread to do so.
     pub(super) fn written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let has_digest = self.growing.plan().digest.is_some();
-        let is_large = self.growing.total().is_none_or(|total| total > HASH_BEHIND);
+        let is_large = self.growing.total().is_none_or(|total| total > BACKGROUND_HASH_MIN);
         if !has_digest || !is_large {
             self.growing.hash_written(offset, parts)?;
         }
         // A client is waiting for the first chunk, so defer starting the thread until the second.
         if is_large && offset > 0 && (has_digest || self.growing.is_record_due()) {
-            let (wake, _) = self.behind.get_or_init(|| follow(self.growing.clone()));
+            let (wake, _) = self.background.get_or_init(|| spawn_hasher(self.growing.clone()));
             // If the channel is full, a wake-up is already pending.
             let _ = wake.try_send(());
         }
@@ -48,7 +48,7 @@ impl Hasher {
     }
 
     pub(super) async fn finish(self) -> Result<(), Fault> {
-        if let Some((wake, thread)) = self.behind.into_inner() {
+        if let Some((wake, thread)) = self.background.into_inner() {
             drop(wake);
             thread.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))?;
         }
@@ -57,7 +57,7 @@ impl Hasher {
 }
 
 /// Starts the background thread that hashes the written bytes and records progress.
-fn follow(growing: Arc<Growing>) -> Behind {
+fn spawn_hasher(growing: Arc<PartialObject>) -> BackgroundHasher {
     let (wake, woken) = mpsc::sync_channel(1);
     let thread = tasks::blocking("hash", move || {
         while woken.recv().is_ok() {

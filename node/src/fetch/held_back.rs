@@ -13,7 +13,7 @@ const FILES_MAX: usize = 4096;
 
 /// The reason why upstream's version is not served yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Flaw {
+pub(crate) enum HoldBackReason {
     /// The version is older than the cached one, because a mirror lags or upstream has rolled back.
     Older,
     /// A package index that the version lists is missing upstream or is uncacheable.
@@ -28,7 +28,7 @@ pub(crate) enum Flaw {
     OwnPage,
 }
 
-impl Flaw {
+impl HoldBackReason {
     /// Returns the longest time for which a version is held back for this reason.
     pub(crate) fn limit(self) -> Duration {
         match self {
@@ -42,25 +42,31 @@ impl Flaw {
 }
 
 /// Records when each file was first held back.
-pub(crate) struct HeldBack(Cache<(KeyHash, Flaw), Timestamp>);
+pub(crate) struct HeldBackVersions(Cache<(KeyHash, HoldBackReason), Timestamp>);
 
-impl HeldBack {
+impl HeldBackVersions {
     pub(super) fn new() -> Self {
         Self(Cache::new(FILES_MAX))
     }
 
     /// Returns whether the version should still be held back. The period restarts if the cached version was revalidated
     /// (`confirmed_at`) after the period began.
-    pub(crate) fn goes_on(&self, key: KeyHash, flaw: Flaw, confirmed_at: Timestamp, now: Timestamp) -> bool {
-        let since = self.0.get(&(key, flaw)).filter(|since| *since >= confirmed_at);
+    pub(crate) fn should_hold_back(
+        &self,
+        key: KeyHash,
+        hold_back_reason: HoldBackReason,
+        confirmed_at: Timestamp,
+        now: Timestamp,
+    ) -> bool {
+        let since = self.0.get(&(key, hold_back_reason)).filter(|since| *since >= confirmed_at);
         if since.is_none() {
-            self.0.insert((key, flaw), now);
+            self.0.insert((key, hold_back_reason), now);
         }
-        now.since(since.unwrap_or(now)) < flaw.limit()
+        now.since(since.unwrap_or(now)) < hold_back_reason.limit()
     }
 
-    pub(crate) fn forget(&self, key: KeyHash, flaw: Flaw) {
-        self.0.remove(&(key, flaw));
+    pub(crate) fn clear(&self, key: KeyHash, hold_back_reason: HoldBackReason) {
+        self.0.remove(&(key, hold_back_reason));
     }
 }
 
@@ -71,15 +77,22 @@ mod tests {
     #[test]
     fn hold_back_ends_at_limit_and_restarts_after_revalidation() {
         let key = KeyHash::of(b"a");
-        for flaw in [Flaw::Older, Flaw::Lacking, Flaw::Unfinished, Flaw::Optional] {
-            let held = HeldBack::new();
-            let limit = u64::try_from(flaw.limit().as_millis()).unwrap();
-            let goes_on = |confirmed_at, now| held.goes_on(key, flaw, Timestamp(confirmed_at), Timestamp(now));
-            assert!(goes_on(1, 1000) && goes_on(1, 999 + limit) && !goes_on(1, 1000 + limit), "{flaw:?}");
-            assert!(!goes_on(1, 1001 + limit), "{flaw:?}: it is so until upstream confirms what is stored");
+        for hold_back_reason in
+            [HoldBackReason::Older, HoldBackReason::Lacking, HoldBackReason::Unfinished, HoldBackReason::Optional]
+        {
+            let held = HeldBackVersions::new();
+            let limit = u64::try_from(hold_back_reason.limit().as_millis()).unwrap();
+            let goes_on = |confirmed_at, now| {
+                held.should_hold_back(key, hold_back_reason, Timestamp(confirmed_at), Timestamp(now))
+            };
+            assert!(goes_on(1, 1000) && goes_on(1, 999 + limit) && !goes_on(1, 1000 + limit), "{hold_back_reason:?}");
+            assert!(!goes_on(1, 1001 + limit), "{hold_back_reason:?}: it is so until upstream confirms what is stored");
             let confirmed_at = 2000 + limit;
-            assert!(goes_on(confirmed_at, confirmed_at + 1) && goes_on(confirmed_at, confirmed_at + limit), "{flaw:?}");
-            assert!(!goes_on(confirmed_at, confirmed_at + 1 + limit), "{flaw:?}");
+            assert!(
+                goes_on(confirmed_at, confirmed_at + 1) && goes_on(confirmed_at, confirmed_at + limit),
+                "{hold_back_reason:?}"
+            );
+            assert!(!goes_on(confirmed_at, confirmed_at + 1 + limit), "{hold_back_reason:?}");
         }
     }
 }

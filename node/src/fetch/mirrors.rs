@@ -9,18 +9,18 @@ use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, ETAG, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::answer::Survey;
-use super::{Caching, Fetch, Fetched, Fetcher, SmallAnswer};
+use super::response::MirrorResults;
+use super::{Caching, FetchOutcome, FetchRequest, Fetcher, SmallResponse};
 use crate::content::Url;
 use crate::family::Class;
 use crate::fault::{Cause, Fault};
-use crate::os::in_turn::InTurn;
+use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
 use crate::rules::hops::Hops;
 use crate::rules::version::{Comparison, Version, conditions, has_validators, validates};
-use crate::rules::{Exchange, packages, resume};
-use crate::store::{Entry, Growing, Store};
-use crate::upstream::{Answer, Request, Upstreams};
+use crate::rules::{ExchangeTimes, packages, resume};
+use crate::store::{Entry, PartialObject, Store};
+use crate::upstream::{Request, UpstreamResponse, Upstreams};
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const SMALL_BODY_MAX: usize = 64 * 1024;
@@ -29,86 +29,90 @@ const SMALL_BODY_MAX: usize = 64 * 1024;
 pub(super) const SOURCES_MAX: usize = 6;
 
 /// Stall timeout for a body that may be passed through. It matches the timeout for uncached requests.
-const PASSED_STALL: Duration = Duration::from_secs(60);
+const PASS_THROUGH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait for a source before also trying the next one.
 const HEAD_START: Duration = Duration::from_secs(3);
 
 /// An upstream response to a fetch.
-pub(super) struct Received {
-    pub(super) answer: Answer,
+pub(super) struct MirrorResponse {
+    pub(super) response: UpstreamResponse,
     /// The partial download that this response continues, if any.
     pub(super) partial: Partial,
-    pub(super) exchange: Exchange,
+    pub(super) exchange: ExchangeTimes,
 }
 
-type Partial = Option<Arc<Growing>>;
+type Partial = Option<Arc<PartialObject>>;
 
 impl Fetcher {
-    /// Tries the mirrors until one gives a usable response. `survey` holds the download lease and collects the
+    /// Tries the mirrors until one gives a usable response. `results` holds the download lease and collects the
     /// failures.
-    pub(super) fn fetch_from_mirrors<'a>(&'a self, fetch: &'a Fetch, survey: &'a mut Survey) -> BoxFuture<'a, Fetched> {
+    pub(super) fn fetch_from_mirrors<'a>(
+        &'a self,
+        fetch: &'a FetchRequest,
+        results: &'a mut MirrorResults,
+    ) -> BoxFuture<'a, FetchOutcome> {
         async move {
             // Without validators, revalidate with a HEAD request: a package with the same name and length counts as
             // unchanged.
             if let Some(entry) = &fetch.cached
-                && fetch.wanted.class == Class::Package
-                && !fetch.wanted.may_change()
-                && !has_validators(&entry.head.fields)
+                && fetch.expected.class == Class::Package
+                && !fetch.expected.may_change()
+                && !has_validators(&entry.head.headers)
                 && let Some((_, length)) = self.head(fetch).await
                 && length == entry.size
             {
-                self.handles().store.confirm(entry, None);
-                return Fetched::Confirmed;
+                self.handles().store.mark_revalidated(entry, None);
+                return FetchOutcome::Revalidated;
             }
-            let partial = left_over(&self.handles().store, fetch).await;
-            let sources = in_order(&self.handles().upstreams, &fetch.sources);
-            survey.asked = sources.len();
+            let partial = resumable_partial(&self.handles().store, fetch).await;
+            let sources = ordered_sources(&self.handles().upstreams, &fetch.sources);
+            results.sources_tried = sources.len();
             let ask = |source: Url| {
                 let partial = partial.clone();
                 async move { (self.fetch_from_mirror(fetch, &source, partial).await, source) }.boxed()
             };
-            let mut answers = InTurn::new(HEAD_START, sources.into_iter().map(ask));
-            while let Some((received, source)) = answers.next().await {
+            let mut responses = HedgedAttempts::new(HEAD_START, sources.into_iter().map(ask));
+            while let Some((received, source)) = responses.next().await {
                 match received {
                     Ok(received) => {
-                        if let Some(fetched) = self.judge(fetch, &source, received, survey).await {
+                        if let Some(fetched) = self.evaluate_response(fetch, &source, received, results).await {
                             return fetched;
                         }
                     }
-                    Err(fault) => survey.failed(fault),
+                    Err(fault) => results.failed(fault),
                 }
             }
-            self.conclude(fetch, survey).await
+            self.conclude(fetch, results).await
         }
         .boxed()
     }
 
     /// Returns whether the first source has the same package as `entry`, which came from another mirror. The comparison
     /// works because mirrors preserve modification times.
-    pub(crate) async fn has_same(&self, fetch: &Fetch, entry: &Entry) -> bool {
-        let Some((answer, length)) = self.head(fetch).await else { return false };
-        let theirs = Version { fields: &answer.fields, total: Some(length), digest: None };
+    pub(crate) async fn mirror_has_same_file(&self, fetch: &FetchRequest, entry: &Entry) -> bool {
+        let Some((response, length)) = self.head(fetch).await else { return false };
+        let theirs = Version { headers: &response.headers, total: Some(length), digest: None };
         entry.version().compare(theirs, false) == Comparison::Same
     }
 
     /// Sends a HEAD request to the first source. Returns the response and the file's length if it succeeds.
-    async fn head(&self, fetch: &Fetch) -> Option<(Answer, u64)> {
+    async fn head(&self, fetch: &FetchRequest) -> Option<(UpstreamResponse, u64)> {
         let request =
-            Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_fields(&self.handles().hops));
-        let answer = self.handles().upstreams.fetch(request).await.ok()?;
-        let length = answer.fields.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?;
-        (answer.status == StatusCode::OK && !packages::is_web_page(&answer.fields)).then_some((answer, length))
+            Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_headers(&self.handles().hops));
+        let response = self.handles().upstreams.fetch(request).await.ok()?;
+        let length = response.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?;
+        (response.status == StatusCode::OK && !packages::is_web_page(&response.headers)).then_some((response, length))
     }
 
     /// Requests a file from one mirror. The request resumes a partial download or revalidates the cached version if
     /// possible.
     pub(super) async fn fetch_from_mirror(
         &self,
-        fetch: &Fetch,
+        fetch: &FetchRequest,
         source: &Url,
         partial: Partial,
-    ) -> Result<Received, Fault> {
+    ) -> Result<MirrorResponse, Fault> {
         // If a cached version can be served, do not wait for a host that is known to be down.
         if fetch.cached.is_some()
             && let Some(fault) = self.handles().upstreams.down(source)
@@ -116,39 +120,39 @@ impl Fetcher {
             return Err(fault);
         }
         let send = |more: HeaderMap| {
-            let mut fields = fetch.request_fields(&self.handles().hops);
-            fields.extend(more);
-            let mut request = Request::new(Method::GET, source.clone(), fields);
+            let mut headers = fetch.request_headers(&self.handles().hops);
+            headers.extend(more);
+            let mut request = Request::new(Method::GET, source.clone(), headers);
             match fetch.caching {
                 Caching::Repository { .. } => {
-                    self.handles().upstreams.fetch_known(request, fetch.wanted.digest().is_some()).boxed()
+                    self.handles().upstreams.fetch_known(request, fetch.expected.digest().is_some()).boxed()
                 }
                 Caching::Rfc9111(_) => {
                     // The response may turn out to be uncacheable, and is then passed through.
-                    request.patience.stall = PASSED_STALL;
+                    request.timeouts.stall = PASS_THROUGH_STALL_TIMEOUT;
                     self.handles().upstreams.send(request).boxed()
                 }
             }
         };
-        let asked_at = self.handles().clock.now();
-        let received = |partial, answer| {
-            let exchange = Exchange { asked_at, answered_at: self.handles().clock.now() };
-            Received { answer, partial, exchange }
+        let requested_at = self.handles().clock.now();
+        let received = |partial, response| {
+            let exchange = ExchangeTimes { requested_at, responded_at: self.handles().clock.now() };
+            MirrorResponse { response, partial, exchange }
         };
         if let Some(growing) = partial {
-            let rest = resume::question(growing.version(), growing.present_until(0), None, true);
-            let sent = send(rest.fields).await;
-            if is_about_whole(&growing, &sent) {
-                let is_rest = |answer: &Answer| answer.status == StatusCode::PARTIAL_CONTENT;
-                return sent.map(|answer| received(is_rest(&answer).then_some(growing), answer));
+            let rest = resume::range_request(growing.version(), growing.present_until(0), None, true);
+            let sent = send(rest.headers).await;
+            if applies_to_whole_file(&growing, &sent) {
+                let is_rest = |response: &UpstreamResponse| response.status == StatusCode::PARTIAL_CONTENT;
+                return sent.map(|response| received(is_rest(&response).then_some(growing), response));
             }
             drop_partial(growing).await;
         }
-        let stored = fetch.candidate().filter(|entry| fetch.can_be_confirmed(entry));
-        let answer = send(stored.map(|entry| conditions(&entry.head.fields)).unwrap_or_default()).await?;
-        let is_about_stored = stored.is_some_and(|entry| validates(&entry.head.fields, &answer.fields));
-        if answer.status != StatusCode::NOT_MODIFIED || is_about_stored {
-            return Ok(received(None, answer));
+        let stored = fetch.candidate().filter(|entry| fetch.can_be_revalidated(entry));
+        let response = send(stored.map(|entry| conditions(&entry.head.headers)).unwrap_or_default()).await?;
+        let is_about_stored = stored.is_some_and(|entry| validates(&entry.head.headers, &response.headers));
+        if response.status != StatusCode::NOT_MODIFIED || is_about_stored {
+            return Ok(received(None, response));
         }
         // A 304 for a different version confirms nothing, so repeat the request without conditions (RFC 9111, section
         // 4.3.4).
@@ -159,26 +163,36 @@ impl Fetcher {
     ///
     /// # Errors
     /// Returns the last error if all mirrors fail.
-    pub(crate) async fn fetch_for_one(&self, fetch: &Fetch, method: &Method) -> Result<Answer, Fault> {
-        self.first_response(fetch, method).await.map(|(answer, _)| answer)
+    pub(crate) async fn fetch_unshared(
+        &self,
+        fetch: &FetchRequest,
+        method: &Method,
+    ) -> Result<UpstreamResponse, Fault> {
+        self.first_response(fetch, method).await.map(|(response, _)| response)
     }
 
-    /// Like [`Self::fetch_for_one`], but also returns the source that responded.
-    pub(super) async fn first_response(&self, fetch: &Fetch, method: &Method) -> Result<(Answer, Url), Fault> {
-        let fields = fetch.request_fields(&self.handles().hops);
+    /// Like [`Self::fetch_unshared`], but also returns the source that responded.
+    pub(super) async fn first_response(
+        &self,
+        fetch: &FetchRequest,
+        method: &Method,
+    ) -> Result<(UpstreamResponse, Url), Fault> {
+        let headers = fetch.request_headers(&self.handles().hops);
         let mut last = Fault::internal("no source is available for this file");
         let ask = |url: Url| {
-            let request = Request::new(method.clone(), url.clone(), fields.clone());
+            let request = Request::new(method.clone(), url.clone(), headers.clone());
             async move { (self.handles().upstreams.fetch(request).await, url) }.boxed()
         };
-        let mut answers =
-            InTurn::new(HEAD_START, in_order(&self.handles().upstreams, &fetch.sources).into_iter().map(ask));
-        while let Some((answer, url)) = answers.next().await {
-            match answer {
-                Ok(answer) if answer.status.is_server_error() => {
-                    last = Fault::status(url.authority(), answer.status, &answer.fields);
+        let mut responses = HedgedAttempts::new(
+            HEAD_START,
+            ordered_sources(&self.handles().upstreams, &fetch.sources).into_iter().map(ask),
+        );
+        while let Some((response, url)) = responses.next().await {
+            match response {
+                Ok(response) if response.status.is_server_error() => {
+                    last = Fault::status(url.authority(), response.status, &response.headers);
                 }
-                Ok(answer) => return Ok((answer, url)),
+                Ok(response) => return Ok((response, url)),
                 Err(fault) => last = fault,
             }
         }
@@ -186,43 +200,43 @@ impl Fetcher {
     }
 }
 
-impl Fetch {
+impl FetchRequest {
     /// Returns the headers for the upstream request. For repository content, they include none of the client's headers
     /// except the record of the sites that the request has passed through.
-    pub(crate) fn request_fields(&self, hops: &Hops) -> HeaderMap {
-        let (mut fields, cache_control) = match self.caching {
-            Caching::Repository { .. } if self.insist => (own_fields(), Some("no-cache")),
-            Caching::Repository { .. } => (own_fields(), self.wanted.may_change().then_some("max-age=0")),
+    pub(crate) fn request_headers(&self, hops: &Hops) -> HeaderMap {
+        let (mut headers, cache_control) = match self.caching {
+            Caching::Repository { .. } if self.force_revalidate => (node_request_headers(), Some("no-cache")),
+            Caching::Repository { .. } => (node_request_headers(), self.expected.may_change().then_some("max-age=0")),
             Caching::Rfc9111(_) => (HeaderMap::new(), None),
         };
-        fields.extend(self.fields.clone());
-        hops.sign(&mut fields);
+        headers.extend(self.headers.clone());
+        hops.add_to(&mut headers);
         if let Some(cache_control) = cache_control {
-            fields.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
+            headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
         }
-        fields
+        headers
     }
 }
 
 /// Returns an earlier partial download of this content, if a validator or digest makes it safe to resume.
-pub(super) async fn left_over(store: &Store, fetch: &Fetch) -> Partial {
-    let (key, digest) = (fetch.key, fetch.wanted.digest());
+pub(super) async fn resumable_partial(store: &Store, fetch: &FetchRequest) -> Partial {
+    let (key, digest) = (fetch.key, fetch.expected.digest());
     if fetch.cached.is_some() || !store.has_partial(&key) {
         return None;
     }
     let store = store.clone();
-    let growing = tasks::blocking("take up a download", move || store.take_up(key)).await.ok()??;
-    let fields = growing.version().fields;
+    let growing = tasks::blocking("take up a download", move || store.resume_partial(key)).await.ok()??;
+    let headers = growing.version().headers;
     let is_nameable = match fetch.caching {
-        Caching::Rfc9111(_) => fields.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
-        Caching::Repository { .. } => digest.is_some() || resume::strong_validator(fields).is_some(),
+        Caching::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
+        Caching::Repository { .. } => digest.is_some() || resume::strong_validator(headers).is_some(),
     };
     (growing.total().is_some() && is_nameable && growing.plan().digest.as_ref() == digest).then_some(growing)
 }
 
 /// Returns up to `SOURCES_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes come
 /// after healthy ones, and sources that are known to be down come last.
-pub(super) fn in_order(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
+pub(super) fn ordered_sources(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
     let mut sources = sources.to_vec();
     sources.sort_by_cached_key(|source| (upstreams.down(source).is_some(), upstreams.is_distrusted(source)));
     sources.truncate(SOURCES_MAX);
@@ -230,20 +244,20 @@ pub(super) fn in_order(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
 }
 
 /// Returns the headers for a request that the node makes on its own behalf.
-pub(crate) fn own_fields() -> HeaderMap {
-    let mut fields = HeaderMap::new();
-    fields.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
-    fields.insert(ACCEPT, HeaderValue::from_static("*/*"));
-    fields.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-    fields
+pub(crate) fn node_request_headers() -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    headers.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
+    headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
+    headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+    headers
 }
 
 /// Returns whether the result of a resume request is valid for the whole file. If not, the server objects only to the
 /// range, which no client requested, perhaps because it once announced too large a length.
-fn is_about_whole(growing: &Growing, sent: &Result<Answer, Fault>) -> bool {
+fn applies_to_whole_file(growing: &PartialObject, sent: &Result<UpstreamResponse, Fault>) -> bool {
     match sent {
-        Ok(answer) => match answer.status.as_u16() {
-            206 => resume::continues(growing.version(), growing.present_until(0), answer.status, &answer.fields),
+        Ok(response) => match response.status.as_u16() {
+            206 => resume::continues(growing.version(), growing.present_until(0), response.status, &response.headers),
             status => matches!(status, 200 | 404 | 410 | 429 | 502..=504),
         },
         Err(fault) => !matches!(fault.cause, Cause::Malformed { .. } | Cause::Truncated { .. }),
@@ -251,7 +265,7 @@ fn is_about_whole(growing: &Growing, sent: &Result<Answer, Fault>) -> bool {
 }
 
 /// Discards a partial download that cannot be resumed.
-pub(super) async fn drop_partial(growing: Arc<Growing>) {
+pub(super) async fn drop_partial(growing: Arc<PartialObject>) {
     let _ = tasks::blocking("drop a download", move || growing.discard()).await;
 }
 
@@ -260,10 +274,10 @@ pub(super) async fn drop_partial(growing: Arc<Growing>) {
 /// # Errors
 /// Fails if the body of a successful response is incomplete or too long. The body of any other response is truncated
 /// instead.
-pub(crate) async fn small(mut answer: Answer) -> Result<SmallAnswer, Fault> {
-    let (body, end) = answer.body.read(SMALL_BODY_MAX).await;
-    if answer.status.is_success() {
+pub(crate) async fn read_small_response(mut response: UpstreamResponse) -> Result<SmallResponse, Fault> {
+    let (body, end) = response.body.read(SMALL_BODY_MAX).await;
+    if response.status.is_success() {
         end?;
     }
-    Ok(SmallAnswer { status: answer.status, fields: answer.fields, body, via: answer.via.to_string() })
+    Ok(SmallResponse { status: response.status, headers: response.headers, body, via: response.via.to_string() })
 }

@@ -1,14 +1,12 @@
 //! Fetches content from a peer, or else from upstream. Concurrent requests for the same content share one fetch
-//! (`Fetch`) and one download ([`Download`]). The node owns both, so no client can slow or cancel them for another.
+//! (`FetchRequest`) and one download ([`Download`]). The node owns both, so no client can slow or cancel them for
+//! another.
 //!
 //! This module does not track clients or their metadata. It returns a new version of top-level metadata as
-//! `Fetched::NextRoot`, and the caller decides when to serve it.
+//! `FetchOutcome::NextRoot`, and the caller decides when to serve it.
 
-mod ahead;
-mod answer;
 mod download;
 mod downloads;
-mod forget;
 mod gaps;
 mod hasher;
 mod held_back;
@@ -16,17 +14,20 @@ mod mirrors;
 mod multi_source;
 mod offers;
 mod own_sources;
-mod pace;
 mod peers;
 mod pending;
+mod prefetch;
 mod pump;
+mod purge;
 mod reader;
 mod relay;
 mod request;
+mod response;
 mod shared;
 mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
+mod throttle;
 mod transfer;
 mod write_buffer;
 
@@ -38,28 +39,28 @@ use quick_cache::sync::Cache;
 use crate::cluster::site::Site;
 use crate::config;
 use crate::content::{KeyHash, Url};
-use crate::family::{Wanted, classify};
+use crate::family::{ExpectedContent, classify};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::rate::Limiter;
 use crate::os::workers::Workers;
-use crate::repository::{Configured, Generations, Named, Promise, root};
+use crate::repository::{ExpectedChecksum, Generations, KnownRepositories, ResolvedUrl, root};
 use crate::rules::hops::Hops;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
 use crate::upstream::Upstreams;
 
-pub(crate) use ahead::store_file;
-pub use download::{Download, HELD_BACK, NewDownload, Source};
-pub use downloads::{Downloads, Local};
-pub(crate) use held_back::{Flaw, HeldBack};
-pub(crate) use mirrors::{own_fields, small};
-pub use pace::Pace;
+pub use download::{Download, HELD_BACK_BYTES, NewDownload, Source};
+pub use downloads::{Downloads, LocalContent};
+pub(crate) use held_back::{HeldBackVersions, HoldBackReason};
+pub(crate) use mirrors::{node_request_headers, read_small_response};
+pub(crate) use prefetch::store_file;
 pub use reader::Reader;
-pub(crate) use reader::could_not_be_kept;
-pub(crate) use request::{Caching, Fetch, Fetched, Holder, NextRoot, SmallAnswer};
+pub(crate) use reader::is_store_failure;
+pub(crate) use request::{Caching, FetchOutcome, FetchRequest, MetadataSource, NextRoot, SmallResponse};
 pub(crate) use shared::OtherContent;
-pub(crate) use stored::{confirm_again, is_right, known};
+pub(crate) use stored::{freshness_state, matches_digest, refresh_entry};
+pub use throttle::PrefetchThrottle;
 
 use shared::UNSHARED_MAX;
 
@@ -67,7 +68,7 @@ use shared::UNSHARED_MAX;
 const CONTRADICTED_MAX: usize = 4096;
 
 /// Maximum number of threads that commit downloads whose whole body arrived with the response headers.
-const LANDINGS_MAX: usize = 16;
+const COMMIT_THREADS_MAX: usize = 16;
 
 /// Settings for fetching and serving content.
 #[derive(Debug, Clone)]
@@ -76,7 +77,7 @@ pub struct Options {
     pub name: String,
     pub freshness: config::Freshness,
     /// The configured repositories and their mirrors, which are also used to replace damaged objects.
-    pub repos: Arc<Configured>,
+    pub repos: Arc<KnownRepositories>,
     /// The repositories' metadata.
     pub generations: Arc<Generations>,
     /// Combined rate limit for replication, in bytes per second. `None` means unlimited.
@@ -84,13 +85,13 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the canonical form of `url` and the content expected there, taking `promise` into account if it is
+    /// Returns the canonical form of `url` and the content expected there, taking `checksum` into account if it is
     /// given.
-    pub fn meant(&self, url: &Url, promise: Option<&Promise>) -> (Url, Wanted) {
-        let Named { key, .. } = self.repos.resolve(url);
-        let by_name = classify(&key).wanted();
-        let wanted = if let Some(promise) = promise { by_name.promised(promise) } else { by_name };
-        (key, wanted)
+    pub fn resolve_url(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> (Url, ExpectedContent) {
+        let ResolvedUrl { key, .. } = self.repos.resolve(url);
+        let by_name = classify(&key).expected_content();
+        let expected = if let Some(checksum) = checksum { by_name.with_checksum(checksum) } else { by_name };
+        (key, expected)
     }
 
     /// Returns `sources` followed by the other known mirrors of the same repository.
@@ -106,12 +107,12 @@ impl Options {
     /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
     pub(crate) fn keyring(&self, root: &Url) -> Option<&Path> {
         let keyring = self.repos.keyring(root)?;
-        root::place(root).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
+        root::locate(root).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
     }
 }
 
 /// The services that are needed to handle a request. `Fetcher`, `Snapshots` and `Proxy` all have access to them.
-pub struct Handles {
+pub struct Services {
     pub options: Options,
     pub store: Store,
     pub upstreams: Upstreams,
@@ -121,13 +122,13 @@ pub struct Handles {
     pub downloads: Downloads,
     pub(crate) hops: Hops,
     /// Upstream versions that are not served yet.
-    pub(crate) held_back: HeldBack,
+    pub(crate) held_back: HeldBackVersions,
     /// Keys for which upstream's last response did not match the expected checksum, which may be outdated. The value
     /// tells whether all sources have been tried.
     pub(crate) contradicted: Cache<KeyHash, bool>,
 }
 
-impl Handles {
+impl Services {
     /// # Errors
     /// Fails if the node's name is not a valid header value.
     pub fn new(
@@ -139,7 +140,7 @@ impl Handles {
         clock: Clock,
     ) -> Result<Self, Fault> {
         let hops = Hops::new(&options.name, &site.id().to_string())?;
-        let (downloads, held_back) = (Downloads::default(), HeldBack::new());
+        let (downloads, held_back) = (Downloads::default(), HeldBackVersions::new());
         let contradicted = Cache::new(CONTRADICTED_MAX);
         Ok(Self { options, store, upstreams, site, telemetry, clock, downloads, hops, held_back, contradicted })
     }
@@ -150,26 +151,27 @@ impl Handles {
 pub struct Fetcher(Arc<Inner>);
 
 struct Inner {
-    handles: Handles,
+    services: Services,
     /// Keys whose responses turned out not to be shareable between clients.
     unshared: Cache<KeyHash, ()>,
     /// Held while an RFC 9111 response is added to or removed from the cache.
     shelf: tokio::sync::Mutex<()>,
     /// Threads that write small files to disk once they are complete in memory.
-    landings: Workers,
+    commits: Workers,
     copies: Arc<Limiter>,
 }
 
 impl Fetcher {
     /// Returns the store, the site and the other components that requests use.
-    pub fn handles(&self) -> &Handles {
-        &self.0.handles
+    pub fn handles(&self) -> &Services {
+        &self.0.services
     }
 
-    pub fn new(handles: Handles) -> Self {
-        let copies = Arc::new(Limiter::new(handles.options.copy_rate));
-        handles.store.set_aside(handles.options.generations.bytes());
-        let (unshared, shelf, landings) = (Cache::new(UNSHARED_MAX), Default::default(), Workers::new(LANDINGS_MAX));
-        Self(Arc::new(Inner { handles, unshared, shelf, landings, copies }))
+    pub fn new(services: Services) -> Self {
+        let copies = Arc::new(Limiter::new(services.options.copy_rate));
+        services.store.set_external_bytes(services.options.generations.bytes());
+        let (unshared, shelf, landings) =
+            (Cache::new(UNSHARED_MAX), Default::default(), Workers::new(COMMIT_THREADS_MAX));
+        Self(Arc::new(Inner { services, unshared, shelf, commits: landings, copies }))
     }
 }

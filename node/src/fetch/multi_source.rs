@@ -1,6 +1,6 @@
 //! Downloads an object from peers that have all of it, using several peers if the first is slow, silent or down.
-//! [`Sources`] decides which range to request from which peer; this module sends the requests and writes the bytes. All
-//! bytes have already been verified against the object ID.
+//! [`RangeScheduler`] decides which range to request from which peer; this module sends the requests and writes the
+//! bytes. All bytes have already been verified against the object ID.
 
 use std::ops::Range;
 use std::task::Poll;
@@ -9,26 +9,27 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt};
-use imirror_protocol::sources::{Action, RequestId, Sources};
+use imirror_protocol::sources::{Action, RangeScheduler, RequestId};
 use imirror_protocol::{self as protocol, NodeId};
 use tokio::time::Instant;
 
 use super::Download;
 use super::hasher::Hasher;
-use super::peers::FIRST_BYTE;
+use super::peers::FIRST_BYTE_TIMEOUT;
 use crate::cluster::source::PeerSource;
-use crate::cluster::transfer::{self, Trouble};
+use crate::cluster::transfer::{self, TransferError};
 use crate::fault::Fault;
 use crate::telemetry::Hierarchy;
 
 /// How often to look for more peers with the object while there are too few usable ones.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A download from several peers.
 pub(super) struct MultiSource<'a> {
     download: &'a Download,
-    sources: Sources,
-    /// The transfer that was already open at the start. It is reused if it matches the first request from [`Sources`].
+    sources: RangeScheduler,
+    /// The transfer that was already open at the start. It is reused if it matches the first request from
+    /// [`RangeScheduler`].
     first: Option<PeerSource>,
     requests: Vec<PeerRequest>,
     origin: Instant,
@@ -54,8 +55,8 @@ impl<'a> MultiSource<'a> {
         let now = Instant::now();
         Self {
             download,
-            sources: Sources::new(download.free_gaps(), download.holders(first.peer())),
-            fault: no_use(first.peer()),
+            sources: RangeScheduler::new(download.free_gaps(), download.holders(first.peer())),
+            fault: peer_unavailable(first.peer()),
             first: Some(first),
             requests: Vec::new(),
             origin: now,
@@ -72,12 +73,12 @@ impl<'a> MultiSource<'a> {
         let mut has_begun = false;
         loop {
             // Skip the ranges that side requests are fetching for readers far ahead.
-            self.download.side.lock().under_way.iter().for_each(|range| self.sources.elsewhere(range));
-            self.look_for_more();
+            self.download.side.lock().in_progress.iter().for_each(|range| self.sources.covered_elsewhere(range));
+            self.find_more_peers();
             while let Some(action) = self.sources.poll(self.now()) {
                 match action {
-                    Action::Ask { request, peer, bytes } => self.ask(request, peer, bytes),
-                    Action::CallOff(request) => self.requests.retain(|each| each.id != request),
+                    Action::Request { request, peer, bytes } => self.request_range(request, peer, bytes),
+                    Action::Cancel(request) => self.requests.retain(|each| each.id != request),
                 }
             }
             if self.sources.missing().is_empty() {
@@ -96,14 +97,14 @@ impl<'a> MultiSource<'a> {
             // Poll every request before judging any peer as slow, because this thread itself may have been delayed.
             for _ in 0..self.requests.len() {
                 let Some(event) = next.take().or_else(|| self::next(&mut self.requests).now_or_never()) else { break };
-                self.happened(event, hasher)?;
+                self.handle_event(event, hasher)?;
             }
             if !std::mem::replace(&mut has_begun, true) {
                 // Yield to the reader that waits for the first chunk, because it may run on this thread.
                 tokio::task::yield_now().await;
             }
             if !self.download.worth_finishing() {
-                self.download.wait_for_a_reader().await?;
+                self.download.wait_for_reader().await?;
             }
         }
     }
@@ -113,18 +114,18 @@ impl<'a> MultiSource<'a> {
         protocol::Instant::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
-    fn look_for_more(&mut self) {
+    fn find_more_peers(&mut self) {
         if let Some(request) = self.requests.first()
             && self.sources.is_short_of_peers()
-            && self.looked.elapsed() >= LOOK_EVERY
+            && self.looked.elapsed() >= POLL_INTERVAL
         {
             self.looked = Instant::now();
             let holders = self.download.holders(request.peer);
-            holders.into_iter().for_each(|holder| self.sources.also(holder));
+            holders.into_iter().for_each(|holder| self.sources.add_peer(holder));
         }
     }
 
-    fn ask(&mut self, id: RequestId, peer: NodeId, bytes: Range<u64>) {
+    fn request_range(&mut self, id: RequestId, peer: NodeId, bytes: Range<u64>) {
         let site = &self.download.fetcher.handles().site;
         if self.requests.is_empty() {
             self.download.set_source(Hierarchy::Sibling(&site.name_of(peer)).to_string());
@@ -138,10 +139,10 @@ impl<'a> MultiSource<'a> {
                 let (site, key, known) = (site.clone(), self.download.key_at(peer), self.download.use_peer(peer));
                 let expected = self.download.expected();
                 let asked = async move {
-                    let got = site.get(peer, &key, known, bytes, FIRST_BYTE).await;
+                    let got = site.get(peer, &key, known, bytes, FIRST_BYTE_TIMEOUT).await;
                     // Accept only a complete object, because a partial one cannot be verified as it arrives.
                     let whole = got.filter(|(_, told)| told.object.is_some() && told.object == expected);
-                    whole.map(|(source, _)| source).ok_or_else(|| no_use(peer))
+                    whole.map(|(source, _)| source).ok_or_else(|| peer_unavailable(peer))
                 };
                 asked.map_ok(chunks).try_flatten_stream().boxed()
             }
@@ -149,15 +150,15 @@ impl<'a> MultiSource<'a> {
         self.requests.push(PeerRequest { id, peer, at, chunks });
     }
 
-    fn happened(&mut self, (index, brought): Event, hasher: &Hasher) -> Result<(), Fault> {
+    fn handle_event(&mut self, (index, received): Event, hasher: &Hasher) -> Result<(), Fault> {
         let now = self.now();
         let request = &mut self.requests[index];
-        match brought {
+        match received {
             Some(Ok(chunk)) => {
                 let bytes = request.at..request.at + chunk.len() as u64;
                 self.download.fetcher.handles().telemetry.received_from_peers(chunk.len() as u64);
                 let written = self.download.growing.write_at(bytes.start, &chunk)?;
-                self.download.news.notify_waiters();
+                self.download.updates.notify_waiters();
                 hasher.written(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
                 request.at = bytes.end;
                 self.sources.arrived(now, request.id, bytes);
@@ -166,11 +167,11 @@ impl<'a> MultiSource<'a> {
             }
             ended => {
                 let PeerRequest { id, peer, .. } = self.requests.remove(index);
-                // If the request has delivered all its bytes, `Sources` has already dropped it and ignores the call to
-                // `failed`.
+                // If the request has delivered all its bytes, `RangeScheduler` has already dropped it and ignores the
+                // call to `failed`.
                 if let Some(Err(fault)) = ended {
                     tracing::info!(url = %self.download.plan().url, %fault, "a source failed");
-                    self.download.ties.lock().peers.insert(peer);
+                    self.download.cluster.lock().peers.insert(peer);
                     self.fault = fault;
                 }
                 self.sources.failed(id);
@@ -184,8 +185,8 @@ impl<'a> MultiSource<'a> {
 async fn next(requests: &mut [PeerRequest]) -> Event {
     std::future::poll_fn(|cx| {
         for (index, request) in requests.iter_mut().enumerate() {
-            if let Poll::Ready(brought) = request.chunks.poll_next_unpin(cx) {
-                return Poll::Ready((index, brought));
+            if let Poll::Ready(received) = request.chunks.poll_next_unpin(cx) {
+                return Poll::Ready((index, received));
             }
         }
         Poll::Pending
@@ -198,6 +199,6 @@ fn chunks(source: PeerSource) -> impl Stream<Item = Result<Bytes, Fault>> {
 }
 
 /// Returns the error for a peer that no longer has the object or does not respond.
-fn no_use(peer: NodeId) -> Fault {
-    Trouble { peer, what: transfer::What::Broken }.into()
+fn peer_unavailable(peer: NodeId) -> Fault {
+    TransferError { peer, kind: transfer::TransferErrorKind::Broken }.into()
 }

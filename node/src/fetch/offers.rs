@@ -5,15 +5,15 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Method, StatusCode};
 
-use super::answer::Survey;
-use super::mirrors::Received;
+use super::mirrors::MirrorResponse;
 use super::pending::STALE_AFTER;
-use super::{Fetch, Fetched, Fetcher};
+use super::response::MirrorResults;
+use super::{FetchOutcome, FetchRequest, Fetcher};
 use crate::cluster::source::Offer;
 use crate::family::Class;
-use crate::rules::packages::{self, Demand, Facts};
-use crate::rules::version::{Comparison, conditions, has_validators, tells_versions_apart, validates};
-use crate::rules::{Exchange, Reuse, Version};
+use crate::rules::packages::{self, FreshnessState, RequestDirectives};
+use crate::rules::version::{Comparison, conditions, distinguishes_versions, has_validators, validates};
+use crate::rules::{CacheDecision, ExchangeTimes, Version};
 
 /// Upstream's verdict on a peer's copy.
 pub(super) enum Revalidation {
@@ -22,32 +22,32 @@ pub(super) enum Revalidation {
     /// Upstream did not respond, so the copy is served like a stale stored one.
     Unconfirmed,
     /// Upstream has something else. This is the outcome of its response, if the response could be used.
-    Outdated(Option<Fetched>),
+    Outdated(Option<FetchOutcome>),
 }
 
 impl Fetcher {
     /// Returns whether a package that a peer offers must be revalidated before it is served.
-    pub(super) fn needs_revalidation(&self, fetch: &Fetch, offer: &Offer) -> bool {
+    pub(super) fn needs_revalidation(&self, fetch: &FetchRequest, offer: &Offer) -> bool {
         // A digest identifies the content, and a file that the peer is still downloading is current.
-        if fetch.wanted.class != Class::Package || fetch.wanted.digest().is_some() || offer.object.is_none() {
+        if fetch.expected.class != Class::Package || fetch.expected.digest().is_some() || offer.object.is_none() {
             return false;
         }
         // A package normally never changes under its name. But this node would not notice a rebuild if it lacks the
         // metadata that the peer has, or if it cannot store metadata.
         let lacks_metadata = offer.described.digest.is_some() || self.handles().store.is_degraded();
-        if !(fetch.wanted.may_change() || fetch.insist || lacks_metadata) {
+        if !(fetch.expected.may_change() || fetch.force_revalidate || lacks_metadata) {
             return false;
         }
-        let facts = Facts { unconfirmed_for: offer.confirmed_age, immutable: false, lifetime: None };
-        let class = if fetch.wanted.may_change() { Class::MutableMetadata } else { Class::Package };
-        let demand = Demand { revalidate: fetch.insist, ..Demand::default() };
-        packages::decide(class, Some(facts), demand, &self.handles().options.freshness) != Reuse::Serve
+        let freshness = FreshnessState { unconfirmed_for: offer.confirmed_age, immutable: false, lifetime: None };
+        let class = if fetch.expected.may_change() { Class::MutableMetadata } else { Class::Package };
+        let demand = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
+        packages::decide(class, Some(freshness), demand, &self.handles().options.freshness) != CacheDecision::Serve
     }
 
     /// Sends upstream a conditional request for a peer's version of the content.
     pub(super) fn revalidate_peer_copy<'a>(
         &'a self,
-        fetch: &'a Fetch,
+        fetch: &'a FetchRequest,
         copy: Version<'a>,
     ) -> BoxFuture<'a, Revalidation> {
         async move {
@@ -56,31 +56,33 @@ impl Fetcher {
             }
             self.handles().telemetry.revalidated();
             let can_be_confirmed =
-                fetch.trusts_dates || !fetch.wanted.may_change() || tells_versions_apart(copy.fields);
+                fetch.trusts_dates || !fetch.expected.may_change() || distinguishes_versions(copy.headers);
             let mut conditional = fetch.clone();
             if can_be_confirmed {
-                conditional.fields.extend(conditions(copy.fields));
+                conditional.headers.extend(conditions(copy.headers));
             }
-            let asked_at = self.handles().clock.now();
+            let requested_at = self.handles().clock.now();
             let request = tokio::time::timeout(STALE_AFTER, self.first_response(&conditional, &Method::GET));
-            let Ok(Ok((answer, source))) = request.await else { return Revalidation::Unconfirmed };
-            let theirs = Version { fields: &answer.fields, total: answer.body.length(), digest: None };
-            let is_same = || match has_validators(copy.fields) {
-                true => copy.compare(theirs, answer.url == source && fetch.sources.len() == 1) == Comparison::Same,
+            let Ok(Ok((response, source))) = request.await else { return Revalidation::Unconfirmed };
+            let theirs = Version { headers: &response.headers, total: response.body.length(), digest: None };
+            let is_same = || match has_validators(copy.headers) {
+                true => copy.compare(theirs, response.url == source && fetch.sources.len() == 1) == Comparison::Same,
                 // Without validators, a package with the same name and length counts as the same.
-                false => !fetch.wanted.may_change() && theirs.total == copy.total,
+                false => !fetch.expected.may_change() && theirs.total == copy.total,
             };
-            match answer.status {
-                StatusCode::NOT_MODIFIED if validates(copy.fields, &answer.fields) => Revalidation::Current,
+            match response.status {
+                StatusCode::NOT_MODIFIED if validates(copy.headers, &response.headers) => Revalidation::Current,
                 StatusCode::OK if can_be_confirmed && is_same() => Revalidation::Current,
                 StatusCode::TOO_MANY_REQUESTS => Revalidation::Unconfirmed,
-                StatusCode::OK if packages::is_web_page(&answer.fields) && !source.is_https() => {
+                StatusCode::OK if packages::is_web_page(&response.headers) && !source.is_https() => {
                     Revalidation::Unconfirmed
                 }
                 StatusCode::OK => {
-                    let exchange = Exchange { asked_at, answered_at: self.handles().clock.now() };
-                    let received = Received { answer, partial: None, exchange };
-                    Revalidation::Outdated(self.judge(fetch, &source, received, &mut Survey::default()).await)
+                    let exchange = ExchangeTimes { requested_at, responded_at: self.handles().clock.now() };
+                    let received = MirrorResponse { response, partial: None, exchange };
+                    Revalidation::Outdated(
+                        self.evaluate_response(fetch, &source, received, &mut MirrorResults::default()).await,
+                    )
                 }
                 _ => Revalidation::Outdated(None),
             }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::answer::Survey;
-use super::{Fetch, Fetched, Fetcher};
+use super::response::MirrorResults;
+use super::{FetchOutcome, FetchRequest, Fetcher};
 use crate::content::{KeyHash, Url};
 use crate::family::classify;
 use crate::os::tasks;
@@ -31,7 +31,7 @@ pub(super) fn own_sources_after(url: &Url) -> Duration {
 
 impl Fetcher {
     /// Returns whether `joiner` names a source that the fetch `joined` will not try.
-    pub(super) fn has_other_source(&self, joiner: &Fetch, joined: &Fetch) -> bool {
+    pub(super) fn has_other_source(&self, joiner: &FetchRequest, joined: &FetchRequest) -> bool {
         let is_tried =
             |source| self.handles().options.all_sources(&joined.url, joined.sources.clone()).contains(source);
         joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
@@ -41,9 +41,9 @@ impl Fetcher {
     /// Also returns whether the outcome is that of another request.
     pub(super) fn joined_or_own<'a>(
         &'a self,
-        fetch: &'a Fetch,
-        joined: impl Future<Output = Fetched> + Send + 'a,
-    ) -> BoxFuture<'a, (Fetched, bool)> {
+        fetch: &'a FetchRequest,
+        joined: impl Future<Output = FetchOutcome> + Send + 'a,
+    ) -> BoxFuture<'a, (FetchOutcome, bool)> {
         async move {
             let mut joined = std::pin::pin!(joined.fuse());
             if let Ok(fetched) = tokio::time::timeout(UNRELATED_SOURCE_TIMEOUT, &mut joined).await
@@ -60,14 +60,14 @@ impl Fetcher {
     }
 
     /// Fetches from upstream without a download lease. Requests for the same URL still share this fetch.
-    async fn fetch_from_own_sources(&self, fetch: &Fetch) -> (Fetched, bool) {
+    async fn fetch_from_own_sources(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
         let slot = KeyHash::of(&[b"own sources ", &fetch.key.0[..], fetch.url.as_str().as_bytes()].concat());
         let (waiter, leader) = self.enter_as(slot, fetch);
         let (fetcher, mut own, has_joined) = (self.clone(), fetch.clone(), leader.is_none());
         let work = leader.map(|leader| {
             async move {
                 own.sources = fetcher.handles().options.all_sources(&own.url, std::mem::take(&mut own.sources));
-                leader.finish(fetcher.fetch_from_mirrors(&own, &mut Survey::default()).await);
+                leader.finish(fetcher.fetch_from_mirrors(&own, &mut MirrorResults::default()).await);
             }
             .boxed()
         });
@@ -76,12 +76,12 @@ impl Fetcher {
 
     /// Requests the content from upstream once a followed peer has been silent for too long. The future resolves only
     /// if that request delivers the content, so that the caller otherwise keeps waiting for the peer.
-    pub(super) fn overtake_silent_peer<'a>(&'a self, fetch: Fetch) -> BoxFuture<'a, Fetched> {
+    pub(super) fn overtake_silent_peer<'a>(&'a self, fetch: FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
             tokio::time::sleep(own_sources_after(&fetch.url)).await;
             if fetch.cached.is_none() && !self.handles().downloads.has(&fetch.key) {
-                let fetched = self.fetch_from_mirrors(&fetch, &mut Survey::default()).await;
-                if matches!(fetched, Fetched::Download(_) | Fetched::Unshared(..)) && fetched.has_content() {
+                let fetched = self.fetch_from_mirrors(&fetch, &mut MirrorResults::default()).await;
+                if matches!(fetched, FetchOutcome::Download(_) | FetchOutcome::Unshared(..)) && fetched.has_content() {
                     return fetched;
                 }
             }

@@ -1,7 +1,7 @@
 //! Fetches from peers before going upstream.
 //!
 //! If no peer has the content or is downloading it, this node gets a lease to download or revalidate it for the whole
-//! site. [`Turns`] chooses the source for the first byte and for each later gap.
+//! site. [`SourceSelector`] chooses the source for the first byte and for each later gap.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -13,20 +13,20 @@ use http::{HeaderMap, HeaderName};
 use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 
-use super::mirrors::in_order;
+use super::mirrors::ordered_sources;
 use super::offers::Revalidation;
-use super::request::for_one;
-use super::{Download, Fetch, Fetched, Fetcher, Holder, NewDownload, NextRoot, Source};
-use crate::cluster::site::{Asking, Claimed, Confirmation, Grant, Site};
+use super::request::take_once;
+use super::{Download, FetchOutcome, FetchRequest, Fetcher, MetadataSource, NewDownload, NextRoot, Source};
+use crate::cluster::site::{DownloadLease, FreshnessOutcome, LeaseOutcome, RevalidationLease, Site};
 use crate::cluster::source::{Offer, PeerSource};
-use crate::cluster::transfer::Known;
+use crate::cluster::transfer::KnownContent;
 use crate::config::Window;
 use crate::content::{Digest, KeyHash};
 use crate::family::{Class, classify};
-use crate::repository::Named;
-use crate::rules::packages::Demand;
+use crate::repository::ResolvedUrl;
+use crate::rules::packages::RequestDirectives;
 use crate::rules::version::Comparison;
-use crate::rules::{Reuse, Version};
+use crate::rules::{CacheDecision, Version};
 use crate::store::{GroupList, ObjectId};
 
 /// Maximum number of times that a fetch asks the coordinator for a peer to follow.
@@ -36,7 +36,7 @@ const FOLLOWED_MAX: usize = 4;
 const PEERS_MAX: usize = 8;
 
 /// Timeout for the first message from a peer. A peer that is itself still waiting reports that within this time.
-pub(super) const FIRST_BYTE: Duration = Duration::from_millis(500);
+pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Largest package, in bytes, that is copied and verified completely before a client gets the first byte. This takes a
 /// few seconds on a slow LAN.
@@ -44,59 +44,61 @@ const COMPARED_MAX: u64 = 64 * 1024 * 1024;
 
 /// The leases that this node holds for one fetch.
 #[derive(Default)]
-pub(crate) struct Permission {
+pub(crate) struct FetchLease {
     /// The lease to download the content from upstream.
-    pub(super) grant: Option<Grant>,
+    pub(super) download_lease: Option<DownloadLease>,
     /// The lease to revalidate the content with upstream.
-    asking: Option<Asking>,
+    revalidation_lease: Option<RevalidationLease>,
     /// Makes peer requests for the content wait until the download has started.
     _announcement: Option<watch::Sender<()>>,
 }
 
-impl Permission {
+impl FetchLease {
     /// Reports upstream's current version to the other nodes, if this node holds the revalidation lease.
-    pub(crate) fn learned(&mut self, fetch: &Fetch, fetched: &Fetched) {
+    pub(crate) fn report_version(&mut self, fetch: &FetchRequest, fetched: &FetchOutcome) {
         let version = match (fetched, &fetch.cached) {
-            (Fetched::Confirmed, Some(entry)) | (Fetched::Replaced(entry), _) => version_name(&entry.head.fields),
-            (Fetched::Download(download), _) => version_name(&download.plan().head.fields),
+            (FetchOutcome::Revalidated, Some(entry)) | (FetchOutcome::Replaced(entry), _) => {
+                version_name(&entry.head.headers)
+            }
+            (FetchOutcome::Download(download), _) => version_name(&download.plan().head.headers),
             _ => None,
         };
-        if let (Some(asking), Some(version)) = (self.asking.take(), version) {
-            asking.learned(version);
+        if let (Some(revalidation), Some(version)) = (self.revalidation_lease.take(), version) {
+            revalidation.report_version(version);
         }
     }
 }
 
 /// A peer that probably has the content or is downloading it.
-struct Candidate {
+struct PeerCandidate {
     peer: NodeId,
     /// The key under which the peer has the content.
     name: KeyHash,
     /// Timeout for the peer's first message.
-    patience: Duration,
+    timeout: Duration,
     /// Whether this node should cache its own copy.
     keep: bool,
 }
 
-impl Candidate {
+impl PeerCandidate {
     /// Creates a candidate for a peer that the coordinator has named.
     fn named(peer: NodeId, name: KeyHash) -> Self {
-        Self { peer, name, patience: FIRST_BYTE, keep: true }
+        Self { peer, name, timeout: FIRST_BYTE_TIMEOUT, keep: true }
     }
 }
 
 /// Selects sources in order: peers that probably have the content, then peers that the coordinator names, then
 /// upstream.
-struct Turns {
+struct SourceSelector {
     key: KeyHash,
-    known: VecDeque<Candidate>,
+    known: VecDeque<PeerCandidate>,
     follows: usize,
 }
 
-impl Turns {
+impl SourceSelector {
     /// Returns the next peer to try. `Err` means that upstream is next, and carries the download lease if one was
     /// granted. `broken` is the peer that failed last.
-    async fn next(&mut self, site: &Site, broken: Option<NodeId>) -> Result<Candidate, Option<Grant>> {
+    async fn next(&mut self, site: &Site, broken: Option<NodeId>) -> Result<PeerCandidate, Option<DownloadLease>> {
         if let Some(candidate) = self.known.pop_front() {
             return Ok(candidate);
         }
@@ -104,20 +106,20 @@ impl Turns {
             return Err(None);
         }
         self.follows -= 1;
-        match site.claim(&self.key, broken).await {
-            Claimed::Granted(grant) => Err(Some(grant)),
-            Claimed::Follow(peer) => Ok(Candidate::named(peer, self.key)),
+        match site.request_lease(&self.key, broken).await {
+            LeaseOutcome::Granted(lease) => Err(Some(lease)),
+            LeaseOutcome::Follow(peer) => Ok(PeerCandidate::named(peer, self.key)),
         }
     }
 }
 
 /// Returns the peers that probably have or are downloading the content under any of these keys, best first.
-fn candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<Candidate> {
+fn candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
     let of_name = |name| {
         let plan = site.plan(&name);
         plan.sources.into_iter().map(move |source| {
-            let patience = source.hedge_after.max(FIRST_BYTE);
-            Candidate { peer: source.peer, name, patience, keep: plan.keep }
+            let timeout = source.hedge_after.max(FIRST_BYTE_TIMEOUT);
+            PeerCandidate { peer: source.peer, name, timeout, keep: plan.keep }
         })
     };
     names.into_iter().flat_map(of_name).collect()
@@ -126,38 +128,38 @@ fn candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque
 impl Fetcher {
     /// Fetches from the site, or returns the lease to fetch from upstream. A peer's copy of mutable metadata is stored
     /// first and becomes `fetch.cached`, so that it can be served stale and replaced generation by generation.
-    pub(super) async fn fetch_from_site(&self, fetch: &mut Fetch) -> Result<Fetched, Permission> {
+    pub(super) async fn fetch_from_site(&self, fetch: &mut FetchRequest) -> Result<FetchOutcome, FetchLease> {
         if fetch.cached.is_none() {
             let download = match self.fetch_from_peers(fetch).await? {
-                Fetched::Download(download) if is_unconfirmed_metadata(fetch, &download) => download,
+                FetchOutcome::Download(download) if is_unconfirmed_metadata(fetch, &download) => download,
                 fetched => return Ok(fetched),
             };
             let Some(entry) = download.stored().await else {
                 if !download.was_refused_by_store() {
-                    return Err(Permission::default());
+                    return Err(FetchLease::default());
                 }
                 return match self.revalidate_peer_copy(fetch, download.version()).await {
-                    Revalidation::Current | Revalidation::Unconfirmed => Ok(Fetched::Download(download)),
-                    Revalidation::Outdated(fetched) => fetched.ok_or_else(Permission::default),
+                    Revalidation::Current | Revalidation::Unconfirmed => Ok(FetchOutcome::Download(download)),
+                    Revalidation::Outdated(fetched) => fetched.ok_or_else(FetchLease::default),
                 };
             };
-            let demand = Demand { revalidate: fetch.insist, ..Demand::default() };
-            let decision = self.handles().decide(&fetch.wanted, Some(&entry), demand);
+            let demand = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
+            let decision = self.handles().decide(&fetch.expected, Some(&entry), demand);
             fetch.cached = Some(entry);
-            if decision == Reuse::Serve {
-                return Ok(Fetched::Confirmed);
+            if decision == CacheDecision::Serve {
+                return Ok(FetchOutcome::Revalidated);
             }
         }
-        self.confirm_with_site(fetch).await
+        self.revalidate_with_site(fetch).await
     }
 
     /// Fetches from a peer that has the content or is downloading it, or returns the lease to fetch from upstream.
-    async fn fetch_from_peers(&self, fetch: &Fetch) -> Result<Fetched, Permission> {
+    async fn fetch_from_peers(&self, fetch: &FetchRequest) -> Result<FetchOutcome, FetchLease> {
         // If only one node has the object, let the coordinator choose the source, because other nodes may be requesting
         // it at the same time.
         let is_sole = self.handles().site.plan(&fetch.key).is_sole();
-        let known = if is_sole { VecDeque::new() } else { candidates(&self.handles().site, fetch.names()) };
-        let mut turns = Turns { key: fetch.key, known, follows: FOLLOWED_MAX };
+        let known = if is_sole { VecDeque::new() } else { candidates(&self.handles().site, fetch.keys()) };
+        let mut turns = SourceSelector { key: fetch.key, known, follows: FOLLOWED_MAX };
         let (mut broken, mut announcement) = (None, None);
         loop {
             if turns.known.is_empty() {
@@ -168,68 +170,76 @@ impl Fetcher {
                     if let Some((source, mut offer)) = self.open_at_peer(fetch, &candidate).await {
                         if self.needs_revalidation(fetch, &offer) {
                             let copy =
-                                Version { fields: &offer.described.head.fields, total: offer.total, digest: None };
+                                Version { headers: &offer.described.head.headers, total: offer.total, digest: None };
                             match self.revalidate_peer_copy(fetch, copy).await {
                                 Revalidation::Current => offer.confirmed_age = Duration::ZERO,
                                 Revalidation::Unconfirmed => {}
-                                Revalidation::Outdated(fetched) => return fetched.ok_or_else(Permission::default),
+                                Revalidation::Outdated(fetched) => return fetched.ok_or_else(FetchLease::default),
                             }
                         }
                         if let Some(download) = self.accept_offer(fetch, &candidate, source, offer).await {
-                            return Ok(Fetched::Download(download));
+                            return Ok(FetchOutcome::Download(download));
                         }
                     }
                     broken = Some(candidate.peer).filter(|_| candidate.name == fetch.key).or(broken);
                 }
-                Err(None) => return Err(Permission::default()),
-                Err(grant) => return Err(Permission { grant, asking: None, _announcement: announcement }),
+                Err(None) => return Err(FetchLease::default()),
+                Err(lease) => {
+                    return Err(FetchLease {
+                        download_lease: lease,
+                        revalidation_lease: None,
+                        _announcement: announcement,
+                    });
+                }
             }
         }
     }
 
     /// Revalidates the cached version using a peer's recent or pending revalidation. Otherwise returns the lease to
     /// revalidate it with upstream.
-    async fn confirm_with_site(&self, fetch: &Fetch) -> Result<Fetched, Permission> {
+    async fn revalidate_with_site(&self, fetch: &FetchRequest) -> Result<FetchOutcome, FetchLease> {
         let Some(entry) = fetch.cached.as_ref().filter(|_| !self.handles().site.is_alone()) else {
-            return Err(Permission::default());
+            return Err(FetchLease::default());
         };
         let freshness = &self.handles().options.freshness;
-        let window = if fetch.wanted.may_change() { freshness.metadata } else { freshness.package };
-        let age = match (&fetch.ahead, window) {
+        let window = if fetch.expected.may_change() { freshness.metadata } else { freshness.package };
+        let age = match (&fetch.prefetch, window) {
             (Some(ahead), _) => ahead.age,
-            (None, Window::For(window)) if !fetch.insist => window,
+            (None, Window::For(window)) if !fetch.force_revalidate => window,
             _ => Duration::ZERO,
         };
-        match self.handles().site.confirm(&fetch.key, age).await {
-            Confirmation::Ask(asking) => Err(Permission { asking: Some(asking), ..Permission::default() }),
-            Confirmation::Known { version, age, .. } if Some(version) == version_name(&entry.head.fields) => {
-                self.handles().store.confirm_as_of(entry, self.handles().clock.now().before(age));
-                Ok(Fetched::Confirmed)
+        match self.handles().site.query_freshness(&fetch.key, age).await {
+            FreshnessOutcome::Revalidate(revalidation) => {
+                Err(FetchLease { revalidation_lease: Some(revalidation), ..FetchLease::default() })
+            }
+            FreshnessOutcome::Known { version, age, .. } if Some(version) == version_name(&entry.head.headers) => {
+                self.handles().store.mark_revalidated_at(entry, self.handles().clock.now().before(age));
+                Ok(FetchOutcome::Revalidated)
             }
             // A peer has received a different version from upstream, so fetch it from that peer.
-            Confirmation::Known { version, by, .. } => {
-                let newer = self.open_at_peer(fetch, &Candidate::named(by, fetch.key)).await;
+            FreshnessOutcome::Known { version, by, .. } => {
+                let newer = self.open_at_peer(fetch, &PeerCandidate::named(by, fetch.key)).await;
                 // A peer that could not store the new version still offers its old one.
-                let newer = newer.filter(|(_, offer)| version_name(&offer.described.head.fields) == Some(version));
-                let (source, offer) = newer.ok_or_else(Permission::default)?;
+                let newer = newer.filter(|(_, offer)| version_name(&offer.described.head.headers) == Some(version));
+                let (source, offer) = newer.ok_or_else(FetchLease::default)?;
                 let download = self.download_from_peer(fetch, fetch.key, source, offer);
                 if self.is_next_root(fetch).await {
-                    let (from, permission) = (Holder::Peer(by), Permission::default());
-                    return Ok(Fetched::NextRoot(for_one(NextRoot { download, from, permission })));
+                    let (from, lease) = (MetadataSource::Peer(by), FetchLease::default());
+                    return Ok(FetchOutcome::NextRoot(take_once(NextRoot { download, from, lease })));
                 }
-                self.start(download).map(Fetched::Download).map_err(|_| Permission::default())
+                self.start(download).map(FetchOutcome::Download).map_err(|_| FetchLease::default())
             }
         }
     }
 
     /// Starts a download from a peer that has the content or is downloading it. Returns `None` instead of going
     /// upstream.
-    pub(crate) async fn fetch_only_from_peers(&self, fetch: &Fetch) -> Option<Arc<Download>> {
+    pub(crate) async fn fetch_only_from_peers(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         // Metadata that must be verified has to be fetched together with its signature.
         if self.handles().options.keyring(&fetch.url).is_some() {
             return None;
         }
-        for candidate in candidates(&self.handles().site, fetch.names()) {
+        for candidate in candidates(&self.handles().site, fetch.keys()) {
             let got = match self.open_at_peer(fetch, &candidate).await {
                 Some((source, offer)) => self.accept_offer(fetch, &candidate, source, offer).await,
                 None => None,
@@ -243,10 +253,10 @@ impl Fetcher {
     }
 
     /// Returns the first peer that offers the content, and its offer, without transferring the body.
-    pub(crate) async fn head_from_peers(&self, fetch: &Fetch) -> Option<(NodeId, Offer)> {
-        for candidate in candidates(&self.handles().site, fetch.names()) {
-            let offer = self.handles().site.head(candidate.peer, &candidate.name, candidate.patience).await;
-            if let Some(offer) = offer.filter(|offer| self.will_do(fetch, &candidate.name, offer)) {
+    pub(crate) async fn head_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, Offer)> {
+        for candidate in candidates(&self.handles().site, fetch.keys()) {
+            let offer = self.handles().site.head(candidate.peer, &candidate.name, candidate.timeout).await;
+            if let Some(offer) = offer.filter(|offer| self.is_usable_offer(fetch, &candidate.name, offer)) {
                 return Some((candidate.peer, offer));
             }
         }
@@ -259,20 +269,21 @@ impl Fetcher {
             return true;
         }
         let range = 0..u64::MAX;
-        let Some((mut source, offer)) = self.handles().site.get(from, &key, Known::Nothing, range, FIRST_BYTE).await
+        let Some((mut source, offer)) =
+            self.handles().site.get(from, &key, KnownContent::Nothing, range, FIRST_BYTE_TIMEOUT).await
         else {
             return false;
         };
         source.limit(self.0.copies.clone());
         let url = offer.described.url.clone();
-        if self.is_forgotten(&url, key, &url, offer.confirmed_age) {
+        if self.is_purged(&url, key, &url, offer.confirmed_age) {
             return false;
         }
-        let Named { sources, .. } = self.handles().options.repos.resolve(&url);
-        let wanted = classify(&url).wanted();
-        let fetch = Fetch { key, ..Fetch::new(Named { key: url, sources }, wanted) };
+        let ResolvedUrl { sources, .. } = self.handles().options.repos.resolve(&url);
+        let expected = classify(&url).expected_content();
+        let fetch = FetchRequest { key, ..FetchRequest::new(ResolvedUrl { key: url, sources }, expected) };
         let mut copy = self.download_from_peer(&fetch, key, source, offer);
-        copy.terms.is_copy = true;
+        copy.options.is_copy = true;
         match self.start(copy) {
             Ok(download) => download.stored().await.is_some(),
             Err(_) => false,
@@ -282,8 +293,8 @@ impl Fetcher {
     /// Starts the download of a peer's offer. Returns `None` if it cannot start or turns out to be other content.
     async fn accept_offer(
         &self,
-        fetch: &Fetch,
-        candidate: &Candidate,
+        fetch: &FetchRequest,
+        candidate: &PeerCandidate,
         source: PeerSource,
         offer: Offer,
     ) -> Option<Arc<Download>> {
@@ -292,7 +303,7 @@ impl Fetcher {
         let is_sure = is_same(fetch, &candidate.name, &offer) || offer.object.is_none();
         let mut download = self.download_from_peer(fetch, candidate.name, source, offer);
         // Always cache metadata, because it is small and every client requests it.
-        download.terms.keep = candidate.keep || !is_sure || fetch.wanted.class != Class::Package;
+        download.options.keep = candidate.keep || !is_sure || fetch.expected.class != Class::Package;
         let download = self.start(download).ok()?;
         if !is_sure && download.stored().await.is_none() {
             // A mismatch in a peer's copy does not mean that upstream contradicts the checksum.
@@ -302,22 +313,28 @@ impl Fetcher {
         Some(download)
     }
 
-    async fn open_at_peer(&self, fetch: &Fetch, candidate: &Candidate) -> Option<(PeerSource, Offer)> {
-        let Candidate { peer, name, patience, .. } = candidate;
-        let got = self.handles().site.get(*peer, name, Known::Nothing, 0..u64::MAX, *patience).await;
-        got.filter(|(_, offer)| self.will_do(fetch, name, offer))
+    async fn open_at_peer(&self, fetch: &FetchRequest, candidate: &PeerCandidate) -> Option<(PeerSource, Offer)> {
+        let PeerCandidate { peer, name, timeout, .. } = candidate;
+        let got = self.handles().site.get(*peer, name, KnownContent::Nothing, 0..u64::MAX, *timeout).await;
+        got.filter(|(_, offer)| self.is_usable_offer(fetch, name, offer))
     }
 
     /// Returns whether a peer's offer may be the expected content. Purged content is rejected, because the peer may not
     /// have received the purge order yet.
-    fn will_do(&self, fetch: &Fetch, name: &KeyHash, offer: &Offer) -> bool {
+    fn is_usable_offer(&self, fetch: &FetchRequest, name: &KeyHash, offer: &Offer) -> bool {
         (is_same(fetch, name, offer) || may_be_same(fetch, offer))
-            && !self.is_forgotten(&fetch.url, *name, &offer.described.url, offer.confirmed_age)
+            && !self.is_purged(&fetch.url, *name, &offer.described.url, offer.confirmed_age)
     }
 
-    fn download_from_peer(&self, fetch: &Fetch, peer_key: KeyHash, source: PeerSource, offer: Offer) -> NewDownload {
+    fn download_from_peer(
+        &self,
+        fetch: &FetchRequest,
+        peer_key: KeyHash,
+        source: PeerSource,
+        offer: Offer,
+    ) -> NewDownload {
         let mut download = self.new_download(fetch, offer.described.head, offer.total, Source::Peer(Box::new(source)));
-        download.terms.sources = in_order(&self.handles().upstreams, &fetch.sources);
+        download.options.sources = ordered_sources(&self.handles().upstreams, &fetch.sources);
         download.plan.digest = download.plan.digest.or(offer.described.digest);
         download.plan.confirmed_at = Some(self.handles().clock.now().before(offer.confirmed_age));
         NewDownload { object: offer.object, peer_key: Some(peer_key), ..download }
@@ -325,30 +342,30 @@ impl Fetcher {
 }
 
 /// Returns whether a download is a peer's stored copy of metadata that may have changed upstream since.
-fn is_unconfirmed_metadata(fetch: &Fetch, download: &Download) -> bool {
-    let may_be_outdated = fetch.wanted.may_change() || fetch.insist && fetch.wanted.digest().is_none();
-    fetch.wanted.class != Class::Package && may_be_outdated && download.expected().is_some()
+fn is_unconfirmed_metadata(fetch: &FetchRequest, download: &Download) -> bool {
+    let may_be_outdated = fetch.expected.may_change() || fetch.force_revalidate && fetch.expected.digest().is_none();
+    fetch.expected.class != Class::Package && may_be_outdated && download.expected().is_some()
 }
 
 /// Returns whether the offer is certainly the expected content, because it has the same key or the peer has verified
 /// the same digest.
-fn is_same(fetch: &Fetch, name: &KeyHash, offer: &Offer) -> bool {
-    *name == fetch.key || offer.described.digest.as_ref() == fetch.wanted.digest()
+fn is_same(fetch: &FetchRequest, name: &KeyHash, offer: &Offer) -> bool {
+    *name == fetch.key || offer.described.digest.as_ref() == fetch.expected.digest()
 }
 
 /// Returns whether a package offer is worth downloading and verifying. A peer that has not parsed the package index has
 /// no digest for it, or one of a different algorithm.
-fn may_be_same(fetch: &Fetch, offer: &Offer) -> bool {
+fn may_be_same(fetch: &FetchRequest, offer: &Offer) -> bool {
     let kind = |digest: &Digest| digest.algorithm();
-    fetch.wanted.class == Class::Package
-        && offer.described.digest.as_ref().map(kind) != fetch.wanted.digest().map(kind)
-        && offer.total.is_some_and(|total| Some(total) == fetch.wanted.size() && total <= COMPARED_MAX)
+    fetch.expected.class == Class::Package
+        && offer.described.digest.as_ref().map(kind) != fetch.expected.digest().map(kind)
+        && offer.total.is_some_and(|total| Some(total) == fetch.expected.size() && total <= COMPARED_MAX)
 }
 
 /// Derives a version ID from upstream's validators, which is the same on all nodes. Returns `None` if there are no
 /// validators.
-fn version_name(fields: &HeaderMap) -> Option<protocol::Version> {
-    let value = |name: HeaderName| fields.get(name).map_or(&b""[..], |value| value.as_bytes());
+fn version_name(headers: &HeaderMap) -> Option<protocol::Version> {
+    let value = |name: HeaderName| headers.get(name).map_or(&b""[..], |value| value.as_bytes());
     let (tag, date) = (value(ETAG), value(LAST_MODIFIED));
     if tag.is_empty() && date.is_empty() {
         return None;
@@ -360,9 +377,9 @@ fn version_name(fields: &HeaderMap) -> Option<protocol::Version> {
 
 /// The state of a download that concerns peers and the coordinator.
 #[derive(Default)]
-pub(super) struct Ties {
+pub(super) struct ClusterState {
     /// The download lease, which also reports progress to the other nodes.
-    pub(super) grant: Option<Grant>,
+    pub(super) download_lease: Option<DownloadLease>,
     /// The expected object ID, if a peer has reported one.
     object: Option<ObjectId>,
     /// The hashes for verifying ranges that come from other peers.
@@ -374,29 +391,29 @@ pub(super) struct Ties {
     first: Option<(NodeId, KeyHash)>,
 }
 
-impl Ties {
+impl ClusterState {
     pub(super) fn begin(
         source: &Source,
-        grant: Option<Grant>,
+        lease: Option<DownloadLease>,
         object: Option<ObjectId>,
         peer_key: Option<KeyHash>,
     ) -> Self {
-        let mut ties = Self { grant, object, ..Self::default() };
+        let mut cluster = Self { download_lease: lease, object, ..Self::default() };
         if let Source::Peer(peer) = source {
-            ties.peers.insert(peer.peer());
-            ties.last = Some(peer.peer());
-            ties.first = peer_key.map(|key| (peer.peer(), key));
-            ties.list = peer.list().cloned();
+            cluster.peers.insert(peer.peer());
+            cluster.last = Some(peer.peer());
+            cluster.first = peer_key.map(|key| (peer.peer(), key));
+            cluster.list = peer.group_list().cloned();
         }
-        ties
+        cluster
     }
 
     /// Returns what is known about the object, which a peer's response must match.
-    fn known(&self) -> Known {
+    fn known(&self) -> KnownContent {
         match (&self.list, self.object) {
-            (Some(list), _) => Known::List(list.clone()),
-            (None, Some(object)) => Known::Object(object),
-            (None, None) => Known::Nothing,
+            (Some(list), _) => KnownContent::List(list.clone()),
+            (None, Some(object)) => KnownContent::Object(object),
+            (None, None) => KnownContent::Nothing,
         }
     }
 }
@@ -404,38 +421,38 @@ impl Ties {
 impl Download {
     /// Returns the peer that supplies this download, if any.
     pub fn peer(&self) -> Option<NodeId> {
-        let ties = self.ties.lock();
-        ties.last.filter(|_| ties.grant.is_none())
+        let cluster = self.cluster.lock();
+        cluster.last.filter(|_| cluster.download_lease.is_none())
     }
 
     /// Returns the expected object ID, if a peer that has the complete object has reported it.
     pub fn expected(&self) -> Option<ObjectId> {
-        self.ties.lock().object
+        self.cluster.lock().object
     }
 
     /// Opens `gap` at a peer that has the bytes or is downloading them. Returns `None` if they must come from upstream,
     /// in which case the download keeps any lease that was granted.
-    pub(super) async fn ask_peers(&self, gap: &Range<u64>) -> Option<PeerSource> {
-        if !self.plan().class.is_ours() {
+    pub(super) async fn request_from_peers(&self, gap: &Range<u64>) -> Option<PeerSource> {
+        if !self.plan().class.is_repository_content() {
             return None;
         }
         let site = &self.fetcher.handles().site;
         // The holder of the download lease must not follow another node.
-        let follows = if self.ties.lock().grant.is_some() { 0 } else { FOLLOWED_MAX };
-        let mut turns = Turns { key: self.key(), known: candidates(site, [self.key()]), follows };
+        let follows = if self.cluster.lock().download_lease.is_some() { 0 } else { FOLLOWED_MAX };
+        let mut turns = SourceSelector { key: self.key(), known: candidates(site, [self.key()]), follows };
         loop {
-            let (last, is_known) = (self.ties.lock().last, !turns.known.is_empty());
+            let (last, is_known) = (self.cluster.lock().last, !turns.known.is_empty());
             let candidate = match turns.next(site, last).await {
                 Ok(candidate) => candidate,
-                Err(grant) => {
-                    let mut ties = self.ties.lock();
-                    ties.grant = grant.or(ties.grant.take());
+                Err(lease) => {
+                    let mut cluster = self.cluster.lock();
+                    cluster.download_lease = lease.or(cluster.download_lease.take());
                     return None;
                 }
             };
             if !is_known {
                 // Retry a peer that the coordinator names, because its earlier failure may have been temporary.
-                self.ties.lock().peers.remove(&candidate.peer);
+                self.cluster.lock().peers.remove(&candidate.peer);
             }
             if let Some(found) = self.try_peer(&candidate, gap).await {
                 return Some(found);
@@ -443,18 +460,18 @@ impl Download {
         }
     }
 
-    async fn try_peer(&self, candidate: &Candidate, gap: &Range<u64>) -> Option<PeerSource> {
+    async fn try_peer(&self, candidate: &PeerCandidate, gap: &Range<u64>) -> Option<PeerSource> {
         {
-            let mut ties = self.ties.lock();
-            if ties.peers.len() >= PEERS_MAX || !ties.peers.insert(candidate.peer) {
+            let mut cluster = self.cluster.lock();
+            if cluster.peers.len() >= PEERS_MAX || !cluster.peers.insert(candidate.peer) {
                 return None;
             }
-            ties.last = Some(candidate.peer);
+            cluster.last = Some(candidate.peer);
         }
-        let (source, offer) = self.open_at_peer(candidate.peer, gap, candidate.patience).await?;
-        let mut ties = self.ties.lock();
-        ties.object = ties.object.or(offer.object);
-        ties.list = source.list().cloned().or(ties.list.take());
+        let (source, offer) = self.open_at_peer(candidate.peer, gap, candidate.timeout).await?;
+        let mut cluster = self.cluster.lock();
+        cluster.object = cluster.object.or(offer.object);
+        cluster.list = source.group_list().cloned().or(cluster.list.take());
         Some(source)
     }
 
@@ -463,25 +480,25 @@ impl Download {
         &self,
         peer: NodeId,
         part: &Range<u64>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<(PeerSource, Offer)> {
-        self.open_candidate(&Candidate { patience, ..Candidate::named(peer, self.key_at(peer)) }, part).await
+        self.open_candidate(&PeerCandidate { timeout, ..PeerCandidate::named(peer, self.key_at(peer)) }, part).await
     }
 
-    async fn open_candidate(&self, candidate: &Candidate, part: &Range<u64>) -> Option<(PeerSource, Offer)> {
-        let known = self.ties.lock().known();
+    async fn open_candidate(&self, candidate: &PeerCandidate, part: &Range<u64>) -> Option<(PeerSource, Offer)> {
+        let known = self.cluster.lock().known();
         let got = self
             .fetcher
             .handles()
             .site
-            .get(candidate.peer, &candidate.name, known, part.clone(), candidate.patience)
+            .get(candidate.peer, &candidate.name, known, part.clone(), candidate.timeout)
             .await;
         got.filter(|(_, offer)| self.is_same_version(offer))
     }
 
     /// Returns the key under which `peer` is expected to have the content.
     pub(super) fn key_at(&self, peer: NodeId) -> KeyHash {
-        let first = self.ties.lock().first;
+        let first = self.cluster.lock().first;
         first.filter(|(first, _)| *first == peer).map_or_else(|| self.key(), |(_, key)| key)
     }
 
@@ -491,11 +508,11 @@ impl Download {
         part: Range<u64>,
         tried: &mut BTreeSet<NodeId>,
     ) -> Option<PeerSource> {
-        if !self.plan().class.is_ours() {
+        if !self.plan().class.is_repository_content() {
             return None;
         }
         // Gossip may not have reported yet that the download's own peer has the content.
-        let own = self.peer().map(|peer| Candidate::named(peer, self.key_at(peer)));
+        let own = self.peer().map(|peer| PeerCandidate::named(peer, self.key_at(peer)));
         for candidate in
             own.into_iter().chain(candidates(&self.fetcher.handles().site, [self.key(), self.plan().url.key_hash()]))
         {
@@ -515,8 +532,8 @@ impl Download {
         match (self.expected(), offer.object) {
             (Some(ours), Some(theirs)) => ours == theirs,
             _ => {
-                let (fields, digest) = (&offer.described.head.fields, offer.described.digest.as_ref());
-                let theirs = Version { fields, total: offer.total, digest };
+                let (headers, digest) = (&offer.described.head.headers, offer.described.digest.as_ref());
+                let theirs = Version { headers, total: offer.total, digest };
                 self.version().compare(theirs, false) == Comparison::Same && self.version().total == offer.total
             }
         }
@@ -526,22 +543,22 @@ impl Download {
     pub(super) fn holders(&self, first: NodeId) -> Vec<protocol::Source> {
         let mut holders = self.fetcher.handles().site.plan(&self.key()).sources;
         let known = holders.iter().find(|holder| holder.peer == first).copied();
-        let first = known.unwrap_or(protocol::Source { peer: first, hedge_after: FIRST_BYTE / 2 });
+        let first = known.unwrap_or(protocol::Source { peer: first, hedge_after: FIRST_BYTE_TIMEOUT / 2 });
         // Replication is not urgent, so it uses only one peer.
-        holders.retain(|holder| holder.peer != first.peer && !self.terms.is_copy);
-        let mut ties = self.ties.lock();
-        ties.peers.remove(&first.peer);
-        holders.retain(|holder| !ties.peers.contains(&holder.peer));
-        holders.truncate(PEERS_MAX.saturating_sub(ties.peers.len() + 1));
+        holders.retain(|holder| holder.peer != first.peer && !self.options.is_copy);
+        let mut cluster = self.cluster.lock();
+        cluster.peers.remove(&first.peer);
+        holders.retain(|holder| !cluster.peers.contains(&holder.peer));
+        holders.truncate(PEERS_MAX.saturating_sub(cluster.peers.len() + 1));
         holders.insert(0, first);
         holders
     }
 
     /// Records that a range is about to be requested from `peer`, and returns what its response must match.
-    pub(super) fn use_peer(&self, peer: NodeId) -> Known {
-        let mut ties = self.ties.lock();
-        ties.last = Some(peer);
-        ties.known()
+    pub(super) fn use_peer(&self, peer: NodeId) -> KnownContent {
+        let mut cluster = self.cluster.lock();
+        cluster.last = Some(peer);
+        cluster.known()
     }
 }
 
@@ -551,9 +568,9 @@ mod tests {
 
     #[test]
     fn version_id_depends_only_on_validators() {
-        let of = |fields: &[(&str, &str)]| {
-            let fields = fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-            version_name(&fields.collect::<HeaderMap>())
+        let of = |headers: &[(&str, &str)]| {
+            let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            version_name(&headers.collect::<HeaderMap>())
         };
         assert_eq!(of(&[("content-length", "5")]), None);
         let (tag, date) = (("etag", "\"a\""), ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT"));

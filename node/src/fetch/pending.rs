@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::{Caching, Fetch, Fetched, Fetcher};
+use super::{Caching, FetchOutcome, FetchRequest, Fetcher};
 use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 
@@ -19,8 +19,8 @@ pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 
 /// A fetch in the table.
 pub(super) struct PendingFetch {
-    pub(super) fetch: Arc<Fetch>,
-    outcome: watch::Receiver<Option<Fetched>>,
+    pub(super) fetch: Arc<FetchRequest>,
+    outcome: watch::Receiver<Option<FetchOutcome>>,
 }
 
 /// The duty to do the work of a fetch. Dropping it, as a panic does, removes the fetch from the table and fails its
@@ -28,36 +28,36 @@ pub(super) struct PendingFetch {
 pub(crate) struct Leader {
     fetcher: Fetcher,
     slot: KeyHash,
-    fetch: Arc<Fetch>,
-    sender: watch::Sender<Option<Fetched>>,
+    fetch: Arc<FetchRequest>,
+    sender: watch::Sender<Option<FetchOutcome>>,
 }
 
 /// One request's claim on the outcome of a fetch.
 pub(crate) struct Waiter {
     fetcher: Fetcher,
-    fetch: Arc<Fetch>,
-    outcome: watch::Receiver<Option<Fetched>>,
+    fetch: Arc<FetchRequest>,
+    outcome: watch::Receiver<Option<FetchOutcome>>,
     /// The fetch that this request has joined, or `None` if the request leads.
-    pub(super) joined: Option<Arc<Fetch>>,
+    pub(super) joined: Option<Arc<FetchRequest>>,
 }
 
 impl Fetcher {
     /// Joins the pending fetch or the download of the same content. If there is none, registers `fetch` and also
     /// returns its leader.
-    pub(crate) fn enter(&self, fetch: &Fetch) -> (Waiter, Option<Leader>) {
+    pub(crate) fn enter(&self, fetch: &FetchRequest) -> (Waiter, Option<Leader>) {
         let mut table = self.handles().downloads.0.pending.lock();
         // A download enters its table before its fetch leaves this one, so no request misses both.
         if !table.contains_key(&fetch.key)
             && let Some(download) = self.handles().downloads.join(&fetch.key)
         {
-            let (fetch, outcome) = (Arc::new(fetch.clone()), watch::channel(Some(Fetched::Download(download))).1);
+            let (fetch, outcome) = (Arc::new(fetch.clone()), watch::channel(Some(FetchOutcome::Download(download))).1);
             return (Waiter { fetcher: self.clone(), joined: Some(fetch.clone()), fetch, outcome }, None);
         }
         self.enter_locked(&mut table, fetch.key, fetch)
     }
 
     /// Like [`Self::enter`], but shares the fetch only with requests that use the same `slot`, and joins no download.
-    pub(crate) fn enter_as(&self, slot: KeyHash, fetch: &Fetch) -> (Waiter, Option<Leader>) {
+    pub(crate) fn enter_as(&self, slot: KeyHash, fetch: &FetchRequest) -> (Waiter, Option<Leader>) {
         self.enter_locked(&mut self.handles().downloads.0.pending.lock(), slot, fetch)
     }
 
@@ -65,7 +65,7 @@ impl Fetcher {
         &self,
         table: &mut BTreeMap<KeyHash, PendingFetch>,
         slot: KeyHash,
-        fetch: &Fetch,
+        fetch: &FetchRequest,
     ) -> (Waiter, Option<Leader>) {
         let (fetcher, fetch) = (self.clone(), Arc::new(fetch.clone()));
         if let Some(other) = table.get(&slot) {
@@ -83,17 +83,17 @@ impl Fetcher {
 
 impl Leader {
     /// Returns the leader if the work is still needed. Another fetch may have stored the content between the caller's
-    /// lookup and the registration of this one; the waiters then get [`Fetched::Completed`].
+    /// lookup and the registration of this one; the waiters then get [`FetchOutcome::Completed`].
     pub(crate) async fn if_needed(self) -> Option<Self> {
         if self.is_complete().await {
-            self.finish(Fetched::Completed);
+            self.finish(FetchOutcome::Completed);
             return None;
         }
         Some(self)
     }
 
     /// Removes the fetch from the table and gives its waiters the outcome.
-    pub(crate) fn finish(self, fetched: Fetched) {
+    pub(crate) fn finish(self, fetched: FetchOutcome) {
         let sender = self.sender.clone();
         drop(self);
         sender.send_replace(Some(fetched));
@@ -108,13 +108,16 @@ impl Leader {
                 let stored = fetcher.handles().store.lookup(fetch.key).await.unwrap_or_default();
                 is_growing || stored.is_some_and(|entry| Some(entry.confirmed_at()) > other.confirmed_at)
             }
-            Caching::Repository { looked_at, damaged } => {
+            Caching::Repository { checked_at, damaged } => {
                 // Metadata that must be signed is looked up by the code that checks the signature.
                 let needs_signature = fetcher.handles().options.keyring(&fetch.url).is_some();
-                if fetch.cached.is_some() || *looked_at == Some(fetcher.handles().store.revealed()) || needs_signature {
+                if fetch.cached.is_some()
+                    || *checked_at == Some(fetcher.handles().store.publish_count())
+                    || needs_signature
+                {
                     return false;
                 }
-                let found = fetcher.handles().find(&fetch.url, &fetch.wanted).await;
+                let found = fetcher.handles().find(&fetch.url, &fetch.expected).await;
                 found.is_some_and(|entry| Some(entry.object) != *damaged)
             }
         }
@@ -129,13 +132,13 @@ impl Drop for Leader {
 
 impl Waiter {
     /// Returns the outcome for a request for repository content, and whether it came from another request's fetch. A
-    /// request that has an older version gets [`Fetched::Stale`] after five seconds.
-    pub(crate) async fn outcome(self) -> (Fetched, bool) {
+    /// request that has an older version gets [`FetchOutcome::Stale`] after five seconds.
+    pub(crate) async fn outcome(self) -> (FetchOutcome, bool) {
         let (fetcher, fetch, has_joined) = (self.fetcher.clone(), self.fetch.clone(), self.joined.is_some());
         if fetch.cached.is_some() {
             let fetched = tokio::time::timeout(STALE_AFTER, self.unbounded()).await.unwrap_or_else(|_| {
                 let waited_ms = u64::try_from(STALE_AFTER.as_millis()).unwrap_or(u64::MAX);
-                Fetched::Stale(Fault::new(Cause::NoAnswer { host: fetch.url.host().into(), waited_ms }))
+                FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: fetch.url.host().into(), waited_ms }))
             });
             return (fetched, has_joined);
         }
@@ -146,8 +149,8 @@ impl Waiter {
     }
 
     /// Waits for the leader's outcome, however long that takes.
-    pub(crate) async fn unbounded(mut self) -> Fetched {
+    pub(crate) async fn unbounded(mut self) -> FetchOutcome {
         let fetched = self.outcome.wait_for(Option::is_some).await.ok().and_then(|fetched| fetched.clone());
-        fetched.unwrap_or_else(|| Fetched::Failed(Fault::internal("the upstream request failed")))
+        fetched.unwrap_or_else(|| FetchOutcome::Failed(Fault::internal("the upstream request failed")))
     }
 }

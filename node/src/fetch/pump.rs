@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::download::NotBegun;
+use super::download::StartFailure;
 use super::gaps::side_requests;
 use super::hasher::Hasher;
 use super::multi_source::MultiSource;
-use super::transfer::{Transfer, ask_again, question};
+use super::transfer::{Transfer, gap_request, request_gap};
 use super::{Download, Fetcher, NewDownload, Source};
-use crate::fault::{Cause, Fault, Retry, Whose};
+use crate::fault::{Cause, ErrorSource, Fault, Retry};
 use crate::os::tasks;
-use crate::rules::resume::Part;
+use crate::rules::resume::BodyPosition;
 use crate::store::Entry;
 use crate::telemetry::Hierarchy;
 
@@ -28,7 +28,7 @@ use crate::telemetry::Hierarchy;
 const HEAD_START: Duration = Duration::from_millis(1);
 
 /// Give up after this many consecutive responses without new bytes, provided that every source has been tried.
-const FRUITLESS_MAX: u32 = 3;
+const NO_PROGRESS_MAX: u32 = 3;
 
 /// Maximum number of consecutive peer failures without a new byte.
 const PEER_FAULTS_MAX: u32 = 16;
@@ -40,9 +40,9 @@ impl Fetcher {
     /// Starts a download. Bytes that arrived with the response headers are handled on this thread, so that the client
     /// gets them immediately. If the cache cannot accept the content, returns the error with the response, which can
     /// then be passed through.
-    pub fn start(&self, new_download: NewDownload) -> Result<Arc<Download>, NotBegun> {
+    pub fn start(&self, new_download: NewDownload) -> Result<Arc<Download>, StartFailure> {
         // Starting does not block if the first chunk of a new download stays in memory and nothing has to be evicted.
-        let is_new = new_download.taken_up.is_none() && matches!(new_download.source, Source::Upstream(_));
+        let is_new = new_download.resumed.is_none() && matches!(new_download.source, Source::Upstream(_));
         let waits_for_no_disk =
             is_new && new_download.plan.total.is_some_and(|total| self.handles().store.is_ready_for(total));
         let begin = || {
@@ -67,7 +67,7 @@ impl Fetcher {
                     let side = tasks::spawn("side requests", side_requests(download.clone()));
                     let outcome = match download.is_complete() {
                         // Only the disk write remains, so use the bounded thread pool.
-                        true => download.fetcher.0.landings.run("landing", running).await,
+                        true => download.fetcher.0.commits.run("landing", running).await,
                         false => tasks::on_own_thread("download", running).await.ok(),
                     };
                     side.abort();
@@ -76,7 +76,7 @@ impl Fetcher {
             };
             if let Err(fault) = &outcome {
                 let url = &download.plan().url;
-                match download.terms.keep {
+                match download.options.keep {
                     true => tracing::warn!(%url, %fault, "a download ended early"),
                     false => tracing::debug!(%url, %fault, "an uncached response ended early"),
                 }
@@ -101,26 +101,26 @@ async fn run(download: Arc<Download>, source: Source) -> Result<Arc<Entry>, Faul
 async fn fetch(download: &Arc<Download>, source: Source) -> Result<Arc<Entry>, Fault> {
     let mut attempts = Attempts::default();
     let from = download.growing.present_until(0);
-    let mut transfer = Transfer { source, part: Part { at: from, total: None }, compare_until: from };
+    let mut transfer = Transfer { source, part: BodyPosition { at: from, total: None }, compare_until: from };
     loop {
         let mut hasher = Hasher::new(download);
         let total = receive(download, &mut hasher, transfer, &mut attempts).await?;
-        let fault = match land(download, hasher, total).await {
+        let fault = match commit(download, hasher, total).await {
             Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => fault,
             completed => return completed,
         };
-        let url = download.terms.sources.get(attempts.source);
+        let url = download.options.sources.get(attempts.source);
         if let Some(url) = url.filter(|_| download.peer().is_none()) {
             tracing::warn!(url = %download.plan().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
             download.fetcher.handles().upstreams.distrust(url, &fault);
         }
         // Restart at the next source only if no reader has received bytes, because versions must not be mixed.
         attempts.source += 1;
-        if attempts.source >= download.terms.sources.len() || !download.begin_anew() {
+        if attempts.source >= download.options.sources.len() || !download.restart() {
             return Err(fault);
         }
         let gap = 0..download.growing.total().unwrap_or(u64::MAX);
-        transfer = ask_again(download, gap, attempts.source).await?;
+        transfer = request_gap(download, gap, attempts.source).await?;
     }
 }
 
@@ -135,7 +135,7 @@ async fn receive(
         let had = download.growing.present_bytes();
         let ended = match transfer.source {
             // The object's hashes are known, so ranges can come from several peers.
-            Source::Peer(peer) if peer.list().is_some() => {
+            Source::Peer(peer) if peer.group_list().is_some() => {
                 MultiSource::new(download, *peer).run(hasher).await.map(|()| None)
             }
             _ => transfer.run(download, hasher).await,
@@ -174,12 +174,12 @@ async fn next_transfer(download: &Download, attempts: &mut Attempts) -> Result<C
         }
         // Wait if side requests are fetching all missing bytes, or the bytes before the gap that the response will be
         // compared with.
-        let compared = |gap: &Range<u64>| question(download, gap, attempts.source).from..gap.start;
+        let compared = |gap: &Range<u64>| gap_request(download, gap, attempts.source).from..gap.start;
         let Some(gap) = gap.filter(|gap| download.growing.missing(compared(gap)).is_none()) else {
-            download.wait_for_news().await;
+            download.wait_for_update().await;
             continue;
         };
-        match ask_again(download, gap, attempts.source).await {
+        match request_gap(download, gap, attempts.source).await {
             Ok(transfer) => return Ok(ControlFlow::Continue(transfer)),
             Err(fault) => attempts.after(download, fault).await?,
         }
@@ -187,7 +187,7 @@ async fn next_transfer(download: &Download, attempts: &mut Attempts) -> Result<C
 }
 
 /// Verifies a complete download and commits it to the cache.
-async fn land(download: &Arc<Download>, hasher: Hasher, total: u64) -> Result<Arc<Entry>, Fault> {
+async fn commit(download: &Arc<Download>, hasher: Hasher, total: u64) -> Result<Arc<Entry>, Fault> {
     hasher.finish().await?;
     let object = download.growing.seal(total).map_err(|mut fault| {
         if let Cause::WrongDigest { host, .. } = &mut fault.cause {
@@ -205,7 +205,7 @@ async fn land(download: &Arc<Download>, hasher: Hasher, total: u64) -> Result<Ar
 #[derive(Debug, Default)]
 struct Attempts {
     source: usize,
-    fruitless: u32,
+    without_progress: u32,
     unreachable: u32,
     peers: u32,
     waited: Duration,
@@ -216,7 +216,7 @@ impl Attempts {
     /// up.
     async fn after(&mut self, download: &Download, fault: Fault) -> Result<(), Fault> {
         tracing::info!(url = %download.plan().url, %fault, "a source failed");
-        let delay = self.delay(&fault, download.terms.sources.len()).ok_or(fault)?;
+        let delay = self.delay(&fault, download.options.sources.len()).ok_or(fault)?;
         tokio::time::sleep(delay).await;
         self.waited += delay;
         Ok(())
@@ -224,14 +224,14 @@ impl Attempts {
 
     fn delay(&mut self, fault: &Fault, sources: usize) -> Option<Duration> {
         // A peer's failure says nothing about other peers or upstream, so continue without a delay.
-        if fault.whose == Whose::Peer {
+        if fault.error_source == ErrorSource::Peer {
             self.peers += 1;
             return (self.peers <= PEER_FAULTS_MAX).then_some(Duration::ZERO);
         }
         let final_fault = match &fault.cause {
-            Cause::Changed { .. } | Cause::WrongDigest { .. } => sources < 2 || self.fruitless > 0,
+            Cause::Changed { .. } | Cause::WrongDigest { .. } => sources < 2 || self.without_progress > 0,
             Cause::Status { status, .. } => *status < 500 && sources < 2,
-            _ => fault.retry == Retry::Never || fault.whose == Whose::Disk,
+            _ => fault.retry == Retry::Never || fault.error_source == ErrorSource::Disk,
         };
         if final_fault {
             return None;
@@ -240,13 +240,13 @@ impl Attempts {
             fault.cause,
             Cause::Truncated { .. } | Cause::Malformed { .. } | Cause::Status { .. } | Cause::Changed { .. }
         );
-        let failures = if connected { &mut self.fruitless } else { &mut self.unreachable };
+        let failures = if connected { &mut self.without_progress } else { &mut self.unreachable };
         *failures += 1;
-        if fault.retry == Retry::OtherSource || self.fruitless + self.unreachable > 1 {
+        if fault.retry == Retry::OtherSource || self.without_progress + self.unreachable > 1 {
             self.source += 1;
         }
-        let rounds = (self.fruitless + self.unreachable) / u32::try_from(sources.max(1)).unwrap_or(1);
-        if self.fruitless >= FRUITLESS_MAX.max(u32::try_from(sources).unwrap_or(u32::MAX))
+        let rounds = (self.without_progress + self.unreachable) / u32::try_from(sources.max(1)).unwrap_or(1);
+        if self.without_progress >= NO_PROGRESS_MAX.max(u32::try_from(sources).unwrap_or(u32::MAX))
             || self.waited >= UNREACHABLE_MAX
         {
             return None;

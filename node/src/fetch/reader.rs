@@ -11,7 +11,7 @@ use super::own_sources::{UNRELATED_SOURCE_TIMEOUT, own_sources_after};
 use super::relay::Relay;
 use super::{Download, Source};
 use crate::content::Url;
-use crate::fault::{Cause, Fault, Whose};
+use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::mapping::Mapping;
 use crate::store::blocking;
 
@@ -37,7 +37,7 @@ impl Reader {
         download.readers.fetch_add(1, Ordering::Relaxed);
         download.had_readers.store(true, Ordering::Relaxed);
         // The download may be paused until a reader arrives.
-        download.news.notify_waiters();
+        download.updates.notify_waiters();
         Self { download, relay: None, own_sources: None, accepts_mismatch: false }
     }
 
@@ -52,7 +52,7 @@ impl Reader {
     pub fn with_own_sources(mut self, urls: &[Url]) -> Self {
         let download = &self.download;
         let timeout = match urls.first().filter(|_| download.plan().is_exact()) {
-            Some(url) if !download.terms.sources.contains(url) => UNRELATED_SOURCE_TIMEOUT,
+            Some(url) if !download.options.sources.contains(url) => UNRELATED_SOURCE_TIMEOUT,
             Some(url) if download.peer().is_some() && download.expected().is_none() => own_sources_after(url),
             _ => return self,
         };
@@ -63,7 +63,7 @@ impl Reader {
     /// Lets the reader have the whole content even if it does not match its digest, provided that it comes from one of
     /// `urls`. The client would get the same bytes without a node. They are still not stored.
     pub(crate) fn accept_mismatch_from(&mut self, urls: &[Url]) {
-        let source = self.download.terms.sources.first().filter(|_| self.download.peer().is_none());
+        let source = self.download.options.sources.first().filter(|_| self.download.peer().is_none());
         self.accepts_mismatch = source.is_some_and(|source| urls.contains(source));
         if let Some(relay) = self.relay.as_mut().filter(|_| self.accepts_mismatch) {
             relay.skip_digest_check();
@@ -84,7 +84,7 @@ impl Reader {
         if end <= range.start {
             return None;
         }
-        self.download.growing.at_hand(range.start..end)
+        self.download.growing.ready_bytes(range.start..end)
     }
 
     /// Waits for the next bytes of `range`. Returns `None` at the end of the content.
@@ -128,24 +128,24 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         self.download.readers.fetch_sub(1, Ordering::Relaxed);
-        self.download.news.notify_waiters();
+        self.download.updates.notify_waiters();
     }
 }
 
 /// Returns whether the error means that the cache could not accept the content, rather than that the source failed.
-pub(crate) fn could_not_be_kept(fault: &Fault) -> bool {
-    fault.whose == Whose::Disk || matches!(fault.cause, Cause::TooLarge { .. })
+pub(crate) fn is_store_failure(fault: &Fault) -> bool {
+    fault.error_source == ErrorSource::Disk || matches!(fault.cause, Cause::TooLarge { .. })
 }
 
 async fn arrived(download: &Download, range: Range<u64>, is_to_be_touched: bool) -> Result<Option<Bytes>, Fault> {
-    let end = download.until(|| {
+    let end = download.wait_until(|| {
         let outcome = download.outcome.get();
         let end = download.readable_until(range.start);
         match outcome {
             _ if end > range.start => Some(Ok(Some(end))),
             Some(outcome) => Some(outcome.clone().map(|_| None)),
             None => {
-                download.want(range.clone());
+                download.request_range_if_far(range.clone());
                 None
             }
         }
@@ -158,7 +158,7 @@ async fn arrived(download: &Download, range: Range<u64>, is_to_be_touched: bool)
 
 async fn read(download: &Download, range: Range<u64>, is_to_be_touched: bool) -> Result<Bytes, Fault> {
     let growing = download.growing.clone();
-    let at_hand = if is_to_be_touched { growing.in_memory(range.clone()) } else { growing.at_hand(range.clone()) };
+    let at_hand = if is_to_be_touched { growing.in_memory(range.clone()) } else { growing.ready_bytes(range.clone()) };
     if let Some(bytes) = at_hand {
         return Ok(bytes);
     }
@@ -172,7 +172,7 @@ async fn relay_after_failure(
     from: u64,
     mut fault: Fault,
 ) -> Result<Relay, Fault> {
-    if could_not_be_kept(&fault) {
+    if is_store_failure(&fault) {
         match Relay::around_store(download, from, fault).await {
             Ok(relay) => return Ok(relay),
             Err(next) => fault = next,
@@ -191,7 +191,7 @@ async fn relay_after_stall(download: &Arc<Download>, own: Option<&OwnSources>, f
     if let Some(own) = own {
         loop {
             let before = download.growing.present_bytes();
-            let progress = download.until(|| (download.growing.present_bytes() != before).then_some(()));
+            let progress = download.wait_until(|| (download.growing.present_bytes() != before).then_some(()));
             if tokio::time::timeout(own.timeout, progress).await.is_err() && !download.is_complete() {
                 break;
             }

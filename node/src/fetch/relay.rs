@@ -19,7 +19,7 @@ use crate::family::classify;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 use crate::rules::{Version, resume};
-use crate::store::{DigestHasher, Growing, blocking};
+use crate::store::{DigestHasher, PartialObject, blocking};
 use crate::telemetry::Hierarchy;
 
 /// Minimum number of upstream requests that may deliver nothing, in a row, before the relay gives up.
@@ -60,7 +60,7 @@ struct Connection {
 impl Relay {
     /// Relays an upstream response whose body has not been read yet.
     pub(super) fn of_response(download: Arc<Download>, source: Source) -> Self {
-        let upstreams = download.terms.sources.clone();
+        let upstreams = download.options.sources.clone();
         let connection = Connection { source, url: upstreams.first().cloned(), offset: 0 };
         let hasher = download.plan().digest.as_ref().map(|digest| DigestHasher::new(digest.algorithm()));
         Self { connection: Some(connection), hasher, counts_bytes: false, ..Self::new(download, upstreams, 0) }
@@ -71,7 +71,7 @@ impl Relay {
     /// # Errors
     /// No source can deliver the rest. The error is `fault` if no source could even be tried.
     pub(super) async fn around_store(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Self, Fault> {
-        Self::new(download.clone(), download.terms.sources.clone(), from).start(fault).await
+        Self::new(download.clone(), download.options.sources.clone(), from).start(fault).await
     }
 
     /// Continues at `from` with a reader's own upstream URLs. Peers are skipped, because they may be following the same
@@ -216,11 +216,11 @@ impl Relay {
         let (url, version) = (&self.upstreams[index], self.download.version());
         // Mirrors have entity tags of their own, and content with a digest may have started at any of them.
         let is_same_source = index == 0 && version.digest.is_none();
-        let request = resume::question(version, self.position, None, is_same_source);
+        let request = resume::range_request(version, self.position, None, is_same_source);
         // If the digest will not be checked and is not part of the URL, the validators must identify the version.
         let is_identified = self.hasher.is_some() || classify(url).digest.is_some();
         let version = Version { digest: version.digest.filter(|_| is_identified), ..version };
-        let (response, part) = self.download.ask_upstream(url, version, &request, is_same_source).await?;
+        let (response, part) = self.download.request_range(url, version, &request, is_same_source).await?;
         self.total = self.total.or(part.total);
         let source = Source::Upstream(Box::new(response));
         self.connection = Some(Connection { source, url: Some(url.clone()), offset: part.at });
@@ -249,7 +249,7 @@ impl Relay {
             Fault::new(Cause::WrongDigest { host: self.host().into(), expected: expected.to_string().into(), got });
         if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
             self.download.fetcher.handles().upstreams.distrust(&url, &fault);
-            if let Some(on_complete) = &self.download.terms.on_complete {
+            if let Some(on_complete) = &self.download.options.on_complete {
                 on_complete(Err(&fault));
             }
         }
@@ -271,12 +271,12 @@ fn usable_upstreams(version: Version<'_>, position: u64, count: usize) -> usize 
     if position == 0 || version.digest.is_some() {
         count
     } else {
-        count.min(usize::from(resume::strong_validator(version.fields).is_some()))
+        count.min(usize::from(resume::strong_validator(version.headers).is_some()))
     }
 }
 
 /// Hashes the first `length` bytes of a download. Returns `None` if it has no digest or the bytes cannot be read.
-async fn hash_prefix(growing: Arc<Growing>, length: u64) -> Option<DigestHasher> {
+async fn hash_prefix(growing: Arc<PartialObject>, length: u64) -> Option<DigestHasher> {
     let mut hasher = DigestHasher::new(growing.plan().digest.as_ref()?.algorithm());
     let hash = move || {
         let mut offset = 0;
@@ -303,10 +303,10 @@ mod tests {
 
     #[test]
     fn resuming_needs_a_digest_or_a_strong_validator() {
-        let digest = Digest::by_length(&"0".repeat(64)).unwrap();
+        let digest = Digest::from_hex_by_length(&"0".repeat(64)).unwrap();
         let (bare, tagged) = (HeaderMap::new(), HeaderMap::from_iter([(ETAG, "\"a\"".parse().unwrap())]));
         let usable =
-            |fields, digest, position| usable_upstreams(Version { fields, total: Some(9), digest }, position, 3);
+            |headers, digest, position| usable_upstreams(Version { headers, total: Some(9), digest }, position, 3);
         assert_eq!(usable(&bare, None, 0), 3);
         assert_eq!(usable(&bare, None, 1), 0);
         assert_eq!(usable(&tagged, None, 1), 1);

@@ -1,5 +1,5 @@
-//! Describes a fetch ([`Fetch`]) and its outcome ([`Fetched`]), and runs the stages of a fetch: first the site, then
-//! upstream.
+//! Describes a fetch ([`FetchRequest`]) and its outcome ([`FetchOutcome`]), and runs the stages of a fetch: first the
+//! site, then upstream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,40 +12,40 @@ use http::{HeaderMap, StatusCode};
 use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 
-use super::answer::Survey;
-use super::peers::Permission;
-use super::stored::is_right;
-use super::{Download, Fetcher, NewDownload, OtherContent, Pace};
+use super::peers::FetchLease;
+use super::response::MirrorResults;
+use super::stored::matches_digest;
+use super::{Download, Fetcher, NewDownload, OtherContent, PrefetchThrottle};
 use crate::content::{KeyHash, Url};
-use crate::family::Wanted;
+use crate::family::ExpectedContent;
 use crate::fault::Fault;
 use crate::os::tasks;
-use crate::repository::Named;
-use crate::rules::version::tells_versions_apart;
+use crate::repository::ResolvedUrl;
+use crate::rules::version::distinguishes_versions;
 use crate::store::{Entry, ObjectId};
-use crate::upstream::Answer;
+use crate::upstream::UpstreamResponse;
 
 /// A request to fetch content, with everything that is known about it in advance.
 #[derive(Clone)]
-pub(crate) struct Fetch {
+pub(crate) struct FetchRequest {
     /// The key of the digest if that is known, or else the key of the URL.
     pub(crate) key: KeyHash,
     pub(crate) url: Url,
     pub(crate) sources: Vec<Url>,
-    pub(crate) wanted: Wanted,
+    pub(crate) expected: ExpectedContent,
     pub(crate) cached: Option<Arc<Entry>>,
     /// Whether the client requires revalidation. If so, `no-cache` is sent to upstream caches too.
-    pub(crate) insist: bool,
+    pub(crate) force_revalidate: bool,
     /// Whether `Last-Modified` alone may revalidate the cached version. It may not for an unconditional request, which
     /// would get a fresh copy without the node.
     pub(crate) trusts_dates: bool,
     /// Set if this is a prefetch.
-    pub(crate) ahead: Option<Ahead>,
+    pub(crate) prefetch: Option<PrefetchOptions>,
     /// Whether a client requested the content, rather than the node itself.
     pub(crate) is_for_client: bool,
     /// The client's headers to forward. For repository content, they identify the package manager and the sites already
     /// passed, to detect loops. Under RFC 9111, they include all headers that may affect the response.
-    pub(crate) fields: HeaderMap,
+    pub(crate) headers: HeaderMap,
     pub(crate) caching: Caching,
 }
 
@@ -54,8 +54,9 @@ pub(crate) struct Fetch {
 pub(crate) enum Caching {
     /// Packages, metadata and other repository content, which the whole site shares.
     Repository {
-        /// The value of `Store::revealed` before the caller's lookup. While it is unchanged, no second lookup is needed.
-        looked_at: Option<u64>,
+        /// The value of `Store::publish_count` before the caller's lookup. While it is unchanged, no second lookup is
+        /// needed.
+        checked_at: Option<u64>,
         /// A stored object that is damaged and therefore does not satisfy the fetch.
         damaged: Option<ObjectId>,
     },
@@ -65,58 +66,63 @@ pub(crate) enum Caching {
 
 /// The options for a prefetch.
 #[derive(Clone)]
-pub(crate) struct Ahead {
+pub(crate) struct PrefetchOptions {
     /// A revalidation by any node within this time is recent enough.
     pub(super) age: Duration,
-    pub(super) pace: Arc<Pace>,
+    pub(super) throttle: Arc<PrefetchThrottle>,
 }
 
-impl Fetch {
+impl FetchRequest {
     /// Creates a fetch without a cached version or a forced revalidation.
-    pub(crate) fn new(Named { key: url, sources }: Named, wanted: Wanted) -> Self {
+    pub(crate) fn new(ResolvedUrl { key: url, sources }: ResolvedUrl, expected: ExpectedContent) -> Self {
         Self {
-            key: wanted.key(&url),
+            key: expected.key(&url),
             url,
             sources,
-            wanted,
+            expected,
             cached: None,
-            insist: false,
+            force_revalidate: false,
             trusts_dates: true,
-            ahead: None,
+            prefetch: None,
             is_for_client: false,
-            fields: HeaderMap::new(),
-            caching: Caching::Repository { looked_at: None, damaged: None },
+            headers: HeaderMap::new(),
+            caching: Caching::Repository { checked_at: None, damaged: None },
         }
     }
 
     /// Creates a prefetch, which accepts a revalidation that any node has made within `age`.
-    pub(crate) fn ahead(named: Named, wanted: Wanted, age: Duration, pace: &Arc<Pace>) -> Self {
-        Self { ahead: Some(Ahead { age, pace: pace.clone() }), ..Self::new(named, wanted) }
+    pub(crate) fn for_prefetch(
+        named: ResolvedUrl,
+        expected: ExpectedContent,
+        age: Duration,
+        throttle: &Arc<PrefetchThrottle>,
+    ) -> Self {
+        Self { prefetch: Some(PrefetchOptions { age, throttle: throttle.clone() }), ..Self::new(named, expected) }
     }
 
     /// Returns the cached version if it is worth revalidating, which it is not if it differs from the expected digest.
     pub(super) fn candidate(&self) -> Option<&Arc<Entry>> {
-        self.cached.as_ref().filter(|entry| is_right(entry, &self.wanted))
+        self.cached.as_ref().filter(|entry| matches_digest(entry, &self.expected))
     }
 
     /// Returns whether the validators of `entry` are reliable enough for a conditional request.
-    pub(super) fn can_be_confirmed(&self, entry: &Entry) -> bool {
-        self.trusts_dates || !self.wanted.may_change() || tells_versions_apart(&entry.head.fields)
+    pub(super) fn can_be_revalidated(&self, entry: &Entry) -> bool {
+        self.trusts_dates || !self.expected.may_change() || distinguishes_versions(&entry.head.headers)
     }
 
     /// Returns whether this fetch must not share the response to `other`. A response to credentials is private, and a
     /// forced revalidation cannot use an ordinary request that was sent earlier.
     pub(super) fn differs_from(&self, other: &Self) -> bool {
-        self.is_personal() || other.is_personal() || self.insist && !other.insist
+        self.has_credentials() || other.has_credentials() || self.force_revalidate && !other.force_revalidate
     }
 
     /// Returns whether the request carries credentials or cookies.
-    pub(super) fn is_personal(&self) -> bool {
-        self.fields.contains_key(AUTHORIZATION) || self.fields.contains_key(COOKIE)
+    pub(super) fn has_credentials(&self) -> bool {
+        self.headers.contains_key(AUTHORIZATION) || self.headers.contains_key(COOKIE)
     }
 
     /// Returns the keys under which the content may be cached: `key`, and the key of the URL if that differs.
-    pub(super) fn names(&self) -> impl Iterator<Item = KeyHash> + use<> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = KeyHash> + use<> {
         let by_url = self.url.key_hash();
         [Some(self.key), (by_url != self.key).then_some(by_url)].into_iter().flatten()
     }
@@ -124,11 +130,11 @@ impl Fetch {
 
 /// The result of a fetch.
 #[derive(Clone)]
-pub(crate) enum Fetched {
+pub(crate) enum FetchOutcome {
     /// The content is being downloaded.
     Download(Arc<Download>),
     /// The stored version is current.
-    Confirmed,
+    Revalidated,
     /// The cache has changed since the caller's lookup, so the caller should look again.
     Completed,
     /// Keep serving the cached version, because upstream's version is older or its generation is not complete yet.
@@ -138,16 +144,16 @@ pub(crate) enum Fetched {
     /// Upstream is unavailable, so the cached version should be served stale.
     Stale(Fault),
     /// A response to forward, with its small body in memory.
-    Small(Arc<SmallAnswer>),
+    Small(Arc<SmallResponse>),
     /// A response that must not be cached or shared, and its status. The first request takes it, and the others must
     /// send their own requests.
-    Unshared(ForOne<Answer>, StatusCode),
+    Unshared(TakeOnce<UpstreamResponse>, StatusCode),
     /// A new version of top-level metadata has started to arrive. The caller decides when to serve it.
-    NextRoot(ForOne<NextRoot>),
+    NextRoot(TakeOnce<NextRoot>),
     Failed(Fault),
 }
 
-impl Fetched {
+impl FetchOutcome {
     /// Returns whether the outcome gives a client the content, rather than an error or a refusal.
     pub(super) fn has_content(&self) -> bool {
         match self {
@@ -157,24 +163,24 @@ impl Fetched {
         }
     }
 
-    pub(crate) fn unshared(answer: impl Into<Box<Answer>>) -> Self {
-        let answer = answer.into();
-        let status = answer.status;
-        Self::Unshared(for_one(answer), status)
+    pub(crate) fn unshared(response: impl Into<Box<UpstreamResponse>>) -> Self {
+        let response = response.into();
+        let status = response.status;
+        Self::Unshared(take_once(response), status)
     }
 }
 
 /// A shared value that only the first taker gets.
-pub(crate) type ForOne<T> = Arc<Mutex<Option<Box<T>>>>;
+pub(crate) type TakeOnce<T> = Arc<Mutex<Option<Box<T>>>>;
 
-pub(super) fn for_one<T>(content: impl Into<Box<T>>) -> ForOne<T> {
+pub(super) fn take_once<T>(content: impl Into<Box<T>>) -> TakeOnce<T> {
     Arc::new(Mutex::new(Some(content.into())))
 }
 
 /// A small response that is held in memory.
-pub(crate) struct SmallAnswer {
+pub(crate) struct SmallResponse {
     pub(crate) status: StatusCode,
-    pub(crate) fields: HeaderMap,
+    pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) via: String,
 }
@@ -182,14 +188,14 @@ pub(crate) struct SmallAnswer {
 /// Top-level metadata that may start the next generation.
 pub(crate) struct NextRoot {
     pub(crate) download: NewDownload,
-    pub(crate) from: Holder,
+    pub(crate) from: MetadataSource,
     /// The leases to release once the outcome of the switch is known.
-    pub(crate) permission: Permission,
+    pub(crate) lease: FetchLease,
 }
 
 /// The source of new top-level metadata, which is also used for its signature and the files that it lists.
 #[derive(Clone)]
-pub(crate) enum Holder {
+pub(crate) enum MetadataSource {
     Mirror(Url),
     Peer(NodeId),
 }
@@ -197,7 +203,7 @@ pub(crate) enum Holder {
 impl Fetcher {
     /// Fetches content, or joins a fetch of the same content. Also returns whether it has joined one. Top-level metadata
     /// must go through `Snapshots::fetch` instead.
-    pub(crate) async fn fetch(&self, fetch: Fetch) -> (Fetched, bool) {
+    pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
         if let Caching::Rfc9111(other) = &fetch.caching {
             return self.fetch_other_content(&fetch, other).await;
         }
@@ -216,14 +222,14 @@ impl Fetcher {
 
     /// Fetches repository content from the site or else from upstream, without joining other requests. If a peer's copy
     /// of metadata needs revalidation, that copy becomes `fetch.cached`.
-    pub(crate) fn fetch_now<'a>(&'a self, fetch: &'a mut Fetch) -> BoxFuture<'a, Fetched> {
+    pub(crate) fn fetch_now<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
-            if fetch.wanted.digest().is_some() {
+            if fetch.expected.digest().is_some() {
                 fetch.sources = self.handles().options.all_sources(&fetch.url, std::mem::take(&mut fetch.sources));
             }
             let from_site = if self.handles().options.keyring(&fetch.url).is_some() {
                 // Signed metadata must come from the same source as its signature.
-                Err(Permission::default())
+                Err(FetchLease::default())
             } else {
                 let overtaking = self.overtake_silent_peer(fetch.clone());
                 tokio::select! {
@@ -234,11 +240,11 @@ impl Fetcher {
             };
             match from_site {
                 Ok(fetched) => fetched,
-                Err(permission) => {
-                    let mut survey = Survey::default();
-                    survey.permission = permission;
-                    let fetched = self.fetch_from_mirrors(fetch, &mut survey).await;
-                    survey.permission.learned(fetch, &fetched);
+                Err(lease) => {
+                    let mut results = MirrorResults::default();
+                    results.lease = lease;
+                    let fetched = self.fetch_from_mirrors(fetch, &mut results).await;
+                    results.lease.report_version(fetch, &fetched);
                     fetched
                 }
             }

@@ -9,17 +9,17 @@ use futures_util::FutureExt;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 
-use super::ahead::store_file;
-use super::mirrors::{Received, drop_partial, left_over};
-use super::request::ForOne;
-use super::{Caching, Fetch, Fetched, Fetcher, NewDownload, Source};
+use super::mirrors::{MirrorResponse, drop_partial, resumable_partial};
+use super::prefetch::store_file;
+use super::request::TakeOnce;
+use super::{Caching, FetchOutcome, FetchRequest, Fetcher, NewDownload, Source};
 use crate::content::{KeyHash, Url};
 use crate::family::Class;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
-use crate::rules::{self, Admitted, Exchange, Head, Variants};
-use crate::store::{Entry, Plan};
+use crate::rules::{self, AddedVariant, ExchangeTimes, Head, Variants};
+use crate::store::{Entry, ObjectPlan};
 
 /// Maximum number of URLs that are remembered as having unshareable responses.
 pub(super) const UNSHARED_MAX: usize = 8192;
@@ -33,16 +33,16 @@ pub(crate) struct OtherContent {
     /// When the stored response had last been revalidated at the time of the lookup. The entry itself keeps changing.
     pub(crate) confirmed_at: Option<Timestamp>,
     /// Response headers that are meant only for the client that started the fetch, such as `Set-Cookie`.
-    pub(crate) own_fields: Arc<Mutex<HeaderMap>>,
+    pub(crate) own_headers: Arc<Mutex<HeaderMap>>,
     /// Set when a request with an unsafe method invalidates the URL during the fetch. The response is then not stored.
     pub(crate) is_overtaken: Arc<AtomicBool>,
 }
 
 impl Fetcher {
     /// Fetches under RFC 9111, or joins an equivalent fetch. A request that cannot share the pending fetch gets an empty
-    /// [`Fetched::Unshared`], and must send its own request.
-    pub(super) async fn fetch_other_content(&self, fetch: &Fetch, other: &OtherContent) -> (Fetched, bool) {
-        let alone = || Fetched::Unshared(ForOne::default(), StatusCode::OK);
+    /// [`FetchOutcome::Unshared`], and must send its own request.
+    pub(super) async fn fetch_other_content(&self, fetch: &FetchRequest, other: &OtherContent) -> (FetchOutcome, bool) {
+        let alone = || FetchOutcome::Unshared(TakeOnce::default(), StatusCode::OK);
         let (waiter, leader) = self.enter_as(fetch.key, fetch);
         let Some(joined) = &waiter.joined else {
             let (fetcher, fetch, other) = (self.clone(), fetch.clone(), other.clone());
@@ -67,21 +67,21 @@ impl Fetcher {
         (fetched.inspect_err(|_| self.0.unshared.insert(fetch.key, ())).unwrap_or_else(|_| alone()), true)
     }
 
-    async fn request_other_content(&self, fetch: &Fetch, other: &OtherContent) -> Fetched {
+    async fn request_other_content(&self, fetch: &FetchRequest, other: &OtherContent) -> FetchOutcome {
         if fetch.cached.is_some() {
             self.handles().telemetry.revalidated();
         }
         let Some(source) = fetch.sources.first() else {
-            return Fetched::Failed(Fault::internal("no source is available for this file"));
+            return FetchOutcome::Failed(Fault::internal("no source is available for this file"));
         };
-        match self.fetch_from_mirror(fetch, source, left_over(&self.handles().store, fetch).await).await {
-            Ok(received) => self.judge_for_all(fetch, other, received).await,
-            Err(fault) => Fetched::Failed(fault),
+        match self.fetch_from_mirror(fetch, source, resumable_partial(&self.handles().store, fetch).await).await {
+            Ok(received) => self.evaluate_shared_response(fetch, other, received).await,
+            Err(fault) => FetchOutcome::Failed(fault),
         }
     }
 
     /// Invalidates all cached variants of a URL, and prevents pending responses for it from being cached.
-    pub(crate) async fn forget_shared(&self, url: &Url) {
+    pub(crate) async fn purge_shared(&self, url: &Url) {
         let key = url.key_hash();
         let _shelf = self.0.shelf.lock().await;
         for pending in self.handles().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
@@ -89,23 +89,28 @@ impl Fetcher {
                 other.is_overtaken.store(true, Ordering::Relaxed);
             }
         }
-        self.handles().downloads.disown(&key);
+        self.handles().downloads.detach(&key);
         // Removing the variant list makes all variants unreachable.
         let _ = self.handles().store.remove(key).await;
     }
 
     /// Evaluates an upstream response according to RFC 9111.
-    async fn judge_for_all(&self, fetch: &Fetch, other: &OtherContent, mut received: Received) -> Fetched {
-        let Received { answer, exchange, .. } = &mut received;
+    async fn evaluate_shared_response(
+        &self,
+        fetch: &FetchRequest,
+        other: &OtherContent,
+        mut received: MirrorResponse,
+    ) -> FetchOutcome {
+        let MirrorResponse { response, exchange, .. } = &mut received;
         // `Expires` is relative to `Date`, so add that header if it is missing.
-        rules::date(&mut answer.fields, exchange.answered_at);
-        let fetched = match fetch.cached.as_ref().filter(|_| answer.status == StatusCode::NOT_MODIFIED) {
-            Some(entry) => self.confirm(fetch, other, entry, &answer.fields, *exchange).await,
-            None => self.receive_for_all(fetch, other, received).await,
+        rules::date(&mut response.headers, exchange.responded_at);
+        let fetched = match fetch.cached.as_ref().filter(|_| response.status == StatusCode::NOT_MODIFIED) {
+            Some(entry) => self.refresh_shared(fetch, other, entry, &response.headers, *exchange).await,
+            None => self.receive_shared(fetch, other, received).await,
         };
         match &fetched {
-            Fetched::Unshared(..) if !fetch.is_personal() => self.0.unshared.insert(fetch.key, ()),
-            Fetched::Download(_) | Fetched::Confirmed => drop(self.0.unshared.remove(&fetch.key)),
+            FetchOutcome::Unshared(..) if !fetch.has_credentials() => self.0.unshared.insert(fetch.key, ()),
+            FetchOutcome::Download(_) | FetchOutcome::Revalidated => drop(self.0.unshared.remove(&fetch.key)),
             _ => {}
         }
         fetched
@@ -113,98 +118,103 @@ impl Fetcher {
 
     /// Applies a 304 response to the cached entry, and removes the entry if its new headers make it uncacheable. A
     /// response to a request with credentials never removes the entry, because it says nothing about other clients.
-    async fn confirm(
+    async fn refresh_shared(
         &self,
-        fetch: &Fetch,
+        fetch: &FetchRequest,
         other: &OtherContent,
         entry: &Arc<Entry>,
-        fields: &HeaderMap,
-        exchange: Exchange,
-    ) -> Fetched {
-        let mut own = rules::own_fields(fields);
-        let for_all = match fetch.is_personal() {
+        headers: &HeaderMap,
+        exchange: ExchangeTimes,
+    ) -> FetchOutcome {
+        let mut own = rules::private_headers(headers);
+        let for_all = match fetch.has_credentials() {
             true => {
-                own.extend(rules::kept_fields(fields, exchange));
-                rules::freshness_fields(fields)
+                own.extend(rules::stored_headers(headers, exchange));
+                rules::freshness_headers(headers)
             }
-            false => fields.clone(),
+            false => headers.clone(),
         };
-        *other.own_fields.lock() = own;
-        let head = Head { status: entry.head.status, fields: rules::updated(&entry.head.fields, &for_all, exchange) };
-        let storable = rules::storable(&fetch.fields, head.status, &head.fields);
-        if storable.is_err() && fetch.is_personal() {
-            return Fetched::Confirmed;
+        *other.own_headers.lock() = own;
+        let head = Head { status: entry.head.status, headers: rules::updated(&entry.head.headers, &for_all, exchange) };
+        let storable = rules::storable(&fetch.headers, head.status, &head.headers);
+        if storable.is_err() && fetch.has_credentials() {
+            return FetchOutcome::Revalidated;
         }
         let _shelf = self.0.shelf.lock().await;
         let known = self.handles().store.lookup(entry.key).await.unwrap_or_default();
         if other.is_overtaken.load(Ordering::Relaxed) || known.is_none_or(|known| known.object != entry.object) {
-            return Fetched::Completed;
+            return FetchOutcome::Completed;
         }
         if let Err(reason) = storable {
             tracing::debug!(url = %fetch.url, ?reason, "removing the file from the cache because it is no longer cacheable");
             let _ = self.handles().store.remove(entry.key).await;
-            return Fetched::Completed;
+            return FetchOutcome::Completed;
         }
-        self.handles().store.confirm(entry, Some(head));
-        Fetched::Confirmed
+        self.handles().store.mark_revalidated(entry, Some(head));
+        FetchOutcome::Revalidated
     }
 
     /// Starts a download from a full or resumed response, unless the response must not be shared.
-    async fn receive_for_all(&self, fetch: &Fetch, other: &OtherContent, received: Received) -> Fetched {
-        let Received { answer, partial: mut taken_up, exchange } = received;
-        let is_rest = taken_up.is_some();
-        let status = if is_rest { StatusCode::OK } else { answer.status };
-        let unshared = |answer| match is_rest {
+    async fn receive_shared(
+        &self,
+        fetch: &FetchRequest,
+        other: &OtherContent,
+        received: MirrorResponse,
+    ) -> FetchOutcome {
+        let MirrorResponse { response, partial: mut resumed, exchange } = received;
+        let is_rest = resumed.is_some();
+        let status = if is_rest { StatusCode::OK } else { response.status };
+        let unshared = |response| match is_rest {
             // The client did not request a range, so it cannot be given this partial response.
-            true => Fetched::Completed,
-            false => Fetched::unshared(answer),
+            true => FetchOutcome::Completed,
+            false => FetchOutcome::unshared(response),
         };
         // Keep the cached response after a server error, because it may be served stale.
         if fetch.cached.is_some() && status.is_server_error() {
-            return unshared(answer);
+            return unshared(response);
         }
-        let storable = rules::storable(&fetch.fields, status, &answer.fields);
-        let is_whole = if answer.body.has_end() { Ok(()) } else { Err(rules::NotStored::WithoutEnd) };
+        let storable = rules::storable(&fetch.headers, status, &response.headers);
+        let is_whole = if response.body.has_end() { Ok(()) } else { Err(rules::NotStored::WithoutEnd) };
         if let Err(reason) = storable.and(is_whole) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             let replaced = status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
-            if fetch.cached.is_some() && replaced && !fetch.is_personal() {
+            if fetch.cached.is_some() && replaced && !fetch.has_credentials() {
                 let _ = self.handles().store.remove(fetch.key).await;
             }
-            if let Some(growing) = taken_up {
+            if let Some(growing) = resumed {
                 drop_partial(growing).await;
             }
-            return unshared(answer);
+            return unshared(response);
         }
         let _shelf = self.0.shelf.lock().await;
         if other.is_overtaken.load(Ordering::Relaxed) {
-            return unshared(answer);
+            return unshared(response);
         }
-        let key = match self.place(fetch, &answer.fields).await {
+        let key = match self.variant_key(fetch, &response.headers).await {
             Ok(key) => key,
             Err(fault) => {
                 tracing::info!(url = %fetch.url, %fault, "forwarding the response without caching it");
-                return unshared(answer);
+                return unshared(response);
             }
         };
-        if let Some(growing) = taken_up.take_if(|growing| growing.plan().key != key) {
+        if let Some(growing) = resumed.take_if(|growing| growing.plan().key != key) {
             drop_partial(growing).await;
-            return Fetched::Completed;
+            return FetchOutcome::Completed;
         }
         if self.handles().downloads.has(&key) {
-            return unshared(answer);
+            return unshared(response);
         }
-        let head = Head { status, fields: rules::kept_fields(&answer.fields, exchange) };
-        let plan = Plan::new(fetch.url.clone(), key, Class::Other, head, answer.body.length());
-        *other.own_fields.lock() = rules::own_fields(&answer.fields);
-        let (source, fields) = (Source::Upstream(Box::new(answer)), fetch.request_fields(&self.handles().hops));
-        self.begin(NewDownload { taken_up, ..NewDownload::new(plan, source, fetch.sources.clone(), fields) })
+        let head = Head { status, headers: rules::stored_headers(&response.headers, exchange) };
+        let plan = ObjectPlan::new(fetch.url.clone(), key, Class::Other, head, response.body.length());
+        *other.own_headers.lock() = rules::private_headers(&response.headers);
+        let (source, headers) = (Source::Upstream(Box::new(response)), fetch.request_headers(&self.handles().hops));
+        self.begin(NewDownload { resumed, ..NewDownload::new(plan, source, fetch.sources.clone(), headers) })
     }
 
     /// Returns the cache key for a response. If the response varies, registers the variant and returns its key.
-    async fn place(&self, fetch: &Fetch, fields: &HeaderMap) -> Result<KeyHash, Fault> {
+    async fn variant_key(&self, fetch: &FetchRequest, headers: &HeaderMap) -> Result<KeyHash, Fault> {
         let url_key = fetch.url.key_hash();
-        let names = rules::names(fields).unwrap_or_default();
+        let names = rules::names(headers).unwrap_or_default();
         let list = self.handles().store.lookup(url_key).await?;
         let known = list.as_ref().and_then(|list| Variants::read(&list.head));
         if names.is_empty() && known.is_none() {
@@ -212,16 +222,16 @@ impl Fetcher {
         }
         let generation = format!("{:032x}", u128::from_be_bytes(entropy::random_bytes()));
         let had_list = known.is_some();
-        let Admitted { variants, key, superfluous } =
-            Variants::admit(known, &fetch.url, &fetch.fields, &names, generation);
+        let AddedVariant { variants, key, superfluous } =
+            Variants::add(known, &fetch.url, &fetch.headers, &names, generation);
         let head = variants.head();
         match list.filter(|_| had_list) {
-            Some(list) => self.handles().store.confirm(&list, Some(head)),
+            Some(list) => self.handles().store.mark_revalidated(&list, Some(head)),
             None => {
                 // A running download of a response without variants would overwrite the variant list.
-                self.handles().downloads.disown(&url_key);
+                self.handles().downloads.detach(&url_key);
                 // The variant list is stored in the headers of an empty object.
-                let plan = Plan::new(fetch.url.clone(), url_key, Class::Other, head, Some(0));
+                let plan = ObjectPlan::new(fetch.url.clone(), url_key, Class::Other, head, Some(0));
                 store_file(&self.handles().store, plan, std::io::empty()).await?;
             }
         }

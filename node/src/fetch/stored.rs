@@ -7,51 +7,51 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::download::OnComplete;
-use super::{Fetch, Fetcher, Handles};
+use super::{FetchRequest, Fetcher, Services};
 use crate::content::{Digest, Url};
-use crate::family::{Class, Wanted, classify};
+use crate::family::{Class, ExpectedContent, classify};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::repository::Reading;
-use crate::rules::packages::{self, Demand, Facts};
-use crate::rules::version::add_tags;
-use crate::rules::{Head, Reuse};
+use crate::repository::ParseJob;
+use crate::rules::packages::{self, FreshnessState, RequestDirectives};
+use crate::rules::version::add_etags;
+use crate::rules::{CacheDecision, Head};
 use crate::store::{Entry, Store};
 
-impl Handles {
+impl Services {
     /// Finds the cached object for a URL, provided that it matches the expected digest. An object that was cached
     /// before its digest was known is hashed once.
-    pub(crate) async fn find(&self, url: &Url, wanted: &Wanted) -> Option<Arc<Entry>> {
+    pub(crate) async fn find(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
         let store = &self.store;
         let by_url = store.lookup(url.key_hash()).await.unwrap_or_default();
-        let Some(digest) = wanted.digest() else { return by_url };
+        let Some(digest) = expected.digest() else { return by_url };
         if let Some(entry) = by_url {
             let entry = store.with_digest(&entry, digest.algorithm()).await.ok();
-            if let Some(entry) = entry.filter(|entry| is_right(entry, wanted)) {
+            if let Some(entry) = entry.filter(|entry| matches_digest(entry, expected)) {
                 return Some(entry);
             }
         }
         match store.lookup(digest.content_key()?).await.unwrap_or_default() {
-            Some(entry) => is_right(&entry, wanted).then_some(entry),
-            None => self.find_at_mirrors(url, wanted).await,
+            Some(entry) => matches_digest(&entry, expected).then_some(entry),
+            None => self.find_at_mirrors(url, expected).await,
         }
     }
 
     /// Finds a package that was cached from another mirror before the two mirrors were known to serve the same
     /// repository.
-    async fn find_at_mirrors(&self, url: &Url, wanted: &Wanted) -> Option<Arc<Entry>> {
-        let (store, algorithm) = (&self.store, wanted.digest()?.algorithm());
+    async fn find_at_mirrors(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
+        let (store, algorithm) = (&self.store, expected.digest()?.algorithm());
         for other in self.options.generations.mirrors(url) {
             // Wait for a complete download that is about to be committed.
             let _ = self.downloads.join_in_progress(&other.key_hash()).await;
             let Some(entry) = store.lookup(other.key_hash()).await.unwrap_or_default() else { continue };
             // Compare the sizes first, because computing the digest reads the whole file.
-            if wanted.size().is_some_and(|size| size != entry.size) {
+            if expected.size().is_some_and(|size| size != entry.size) {
                 continue;
             }
             let entry = store.with_digest(&entry, algorithm).await.ok();
-            if let Some(entry) = entry.filter(|entry| is_right(entry, wanted)) {
+            if let Some(entry) = entry.filter(|entry| matches_digest(entry, expected)) {
                 return Some(entry);
             }
         }
@@ -59,25 +59,31 @@ impl Handles {
     }
 
     /// Like [`Self::find`], but also links an object that was found by its digest to this URL.
-    pub(crate) async fn find_and_link(&self, url: &Url, wanted: &Wanted) -> Option<Arc<Entry>> {
-        let entry = self.find(url, wanted).await?;
+    pub(crate) async fn find_and_link(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
+        let entry = self.find(url, expected).await?;
         // Do not link the URL to content from an earlier generation, which only some clients still expect.
-        let is_current =
-            || self.options.generations.current(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref());
-        let is_found_by_content = entry.key != url.key_hash() && wanted.digest().is_some();
+        let is_current = || {
+            self.options.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref())
+        };
+        let is_found_by_content = entry.key != url.key_hash() && expected.digest().is_some();
         if is_found_by_content && is_current() {
             let linked = self.store.link(&entry, url.key_hash(), url.clone()).await?;
-            self.options.generations.learn_place(url, linked.digest.as_ref());
-            return is_right(&linked, wanted).then_some(linked);
+            self.options.generations.record_index_location(url, linked.digest.as_ref());
+            return matches_digest(&linked, expected).then_some(linked);
         }
         Some(entry)
     }
 
     /// Decides the first step for a request, given the stored object.
-    pub(crate) fn decide(&self, wanted: &Wanted, entry: Option<&Arc<Entry>>, demand: Demand) -> Reuse {
-        let known = entry.map(|entry| known(wanted, entry, self.clock.now()));
-        let class = if wanted.may_change() { Class::MutableMetadata } else { wanted.class };
-        packages::decide(class, known, demand, &self.options.freshness)
+    pub(crate) fn decide(
+        &self,
+        expected: &ExpectedContent,
+        entry: Option<&Arc<Entry>>,
+        directives: RequestDirectives,
+    ) -> CacheDecision {
+        let known = entry.map(|entry| freshness_state(expected, entry, self.clock.now()));
+        let class = if expected.may_change() { Class::MutableMetadata } else { expected.class };
+        packages::decide(class, known, directives, &self.options.freshness)
     }
 }
 
@@ -86,11 +92,11 @@ impl Fetcher {
     ///
     /// A prefetched package index is cached only under its digest until a client requests it. This shows which indexes
     /// are in use and must be prefetched for the next generation.
-    pub(super) fn on_complete(&self, fetch: &Fetch) -> OnComplete {
+    pub(super) fn on_complete(&self, fetch: &FetchRequest) -> OnComplete {
         let (fetcher, key, before) = (self.clone(), fetch.key, fetch.cached.clone());
         // Only a checksum from metadata can be outdated. One that is part of the URL cannot.
         let is_promised = classify(&fetch.url).digest.is_none();
-        let has_both_names = fetch.is_for_client || fetch.wanted.class == Class::Package;
+        let has_both_names = fetch.is_for_client || fetch.expected.class == Class::Package;
         Box::new(move |completed| {
             let entry = match completed {
                 Ok(entry) => entry,
@@ -103,10 +109,13 @@ impl Fetcher {
             };
             fetcher.handles().contradicted.remove(&key);
             if let Some(before) = before.as_ref().filter(|before| before.object == entry.object) {
-                confirm_again(&fetcher.handles().store, entry, &before.head);
+                refresh_entry(&fetcher.handles().store, entry, &before.head);
             }
-            let reading =
-                fetcher.handles().options.generations.arrived(&entry.url, entry.object.0, entry.digest.as_ref());
+            let reading = fetcher.handles().options.generations.on_metadata_cached(
+                &entry.url,
+                entry.object.0,
+                entry.digest.as_ref(),
+            );
             let is_found_by_content = entry.digest.as_ref().and_then(Digest::content_key).is_some();
             if reading.is_none() && !is_found_by_content {
                 return;
@@ -114,7 +123,7 @@ impl Fetcher {
             let (fetcher, entry) = (fetcher.clone(), entry.clone());
             tasks::spawn("landed", async move {
                 if has_both_names {
-                    fetcher.handles().store.pair(&entry).await;
+                    fetcher.handles().store.link_url_and_digest(&entry).await;
                 }
                 if let Some(reading) = reading {
                     fetcher.read_metadata(&entry, reading).await;
@@ -124,27 +133,29 @@ impl Fetcher {
     }
 
     /// Parses a cached object if it is metadata that has not been parsed yet.
-    pub(crate) async fn learn(&self, url: &Url, entry: &Arc<Entry>) {
-        if let Some(reading) = self.handles().options.generations.arrived(url, entry.object.0, entry.digest.as_ref()) {
+    pub(crate) async fn parse_metadata(&self, url: &Url, entry: &Arc<Entry>) {
+        if let Some(reading) =
+            self.handles().options.generations.on_metadata_cached(url, entry.object.0, entry.digest.as_ref())
+        {
             self.read_metadata(entry, reading).await;
         }
     }
 
     /// Parses cached metadata, and then any package indexes that it lists and that are already cached.
-    pub(crate) fn read_metadata<'a>(&'a self, entry: &'a Arc<Entry>, reading: Reading) -> BoxFuture<'a, ()> {
+    pub(crate) fn read_metadata<'a>(&'a self, entry: &'a Arc<Entry>, reading: ParseJob) -> BoxFuture<'a, ()> {
         async move {
             let Ok(blob) = self.handles().store.open_blob(entry).await else { return };
             let now = self.handles().clock.now();
             let read = tasks::blocking("read metadata", move || reading.read(blob.reader(), now)).await;
             match read.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
-                    self.handles().store.set_aside(self.handles().options.generations.bytes());
+                    self.handles().store.set_external_bytes(self.handles().options.generations.bytes());
                     for list in listed {
-                        let wanted = classify(&list.url).wanted().promised(&list.promise);
-                        let Some(entry) = self.handles().find(&list.url, &wanted).await else { continue };
+                        let expected = classify(&list.url).expected_content().with_checksum(&list.checksum);
+                        let Some(entry) = self.handles().find(&list.url, &expected).await else { continue };
                         // The index may have come from another mirror.
-                        self.handles().options.generations.learn_place(&entry.url, entry.digest.as_ref());
-                        self.learn(&list.url, &entry).await;
+                        self.handles().options.generations.record_index_location(&entry.url, entry.digest.as_ref());
+                        self.parse_metadata(&list.url, &entry).await;
                     }
                 }
                 Err(error) => {
@@ -161,24 +172,24 @@ impl Fetcher {
 
 /// Merges the entity tags from `other` into an entry whose content was downloaded again. Servers can use different tags
 /// for the same content, and would keep resending it unless conditional requests carry all of them.
-pub(crate) fn confirm_again(store: &Store, entry: &Arc<Entry>, other: &Head) {
+pub(crate) fn refresh_entry(store: &Store, entry: &Arc<Entry>, other: &Head) {
     let mut head = entry.head.clone();
-    add_tags(&mut head.fields, &other.fields);
-    store.confirm(entry, Some(head));
+    add_etags(&mut head.headers, &other.headers);
+    store.mark_revalidated(entry, Some(head));
 }
 
 /// Returns whether the entry has the expected digest, or no digest is expected.
-pub(crate) fn is_right(entry: &Entry, wanted: &Wanted) -> bool {
-    wanted.digest().is_none() || entry.digest.as_ref() == wanted.digest()
+pub(crate) fn matches_digest(entry: &Entry, expected: &ExpectedContent) -> bool {
+    expected.digest().is_none() || entry.digest.as_ref() == expected.digest()
 }
 
-pub(crate) fn known(wanted: &Wanted, entry: &Entry, now: Timestamp) -> Facts {
+pub(crate) fn freshness_state(expected: &ExpectedContent, entry: &Entry, now: Timestamp) -> FreshnessState {
     // The file was once listed in metadata that this node no longer has. Newer metadata may list another build, so
     // upstream's freshness lifetime is not trusted.
-    let has_lost_metadata = entry.digest.is_some() && wanted.digest().is_none();
-    Facts {
+    let has_lost_metadata = entry.digest.is_some() && expected.digest().is_none();
+    FreshnessState {
         unconfirmed_for: now.since(entry.confirmed_at()),
-        immutable: wanted.digest().is_some() && entry.digest.as_ref() == wanted.digest(),
-        lifetime: packages::lifetime(&entry.head.fields).filter(|_| !has_lost_metadata),
+        immutable: expected.digest().is_some() && entry.digest.as_ref() == expected.digest(),
+        lifetime: packages::lifetime(&entry.head.headers).filter(|_| !has_lost_metadata),
     }
 }

@@ -8,42 +8,42 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::download::CROWD;
+use super::download::BUSY_DOWNLOADS;
 use super::*;
-use crate::config::{AllowedDestination, CacheSize, Freshness, Other, Window};
+use crate::config::{AllowedDestination, CacheSize, Freshness, OtherContent, Window};
 use crate::family::Class;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::store::{self, Copies, Entry, Head, Plan, Watcher};
-use crate::upstream::{Answer, Own, Patience, Request};
+use crate::store::{self, Copies, Entry, Head, ObjectPlan, Watcher};
+use crate::upstream::{ListenAddress, Request, Timeouts, UpstreamResponse};
 
 /// A timeout that no passing test reaches.
 const LONG: Duration = Duration::from_secs(600);
 
 /// Creates the services of a standalone node that caches in `dir` and may connect to loopback servers.
-pub(crate) fn handles_in(dir: &TempDir, clock: &Clock) -> Handles {
+pub(crate) fn services_in(dir: &TempDir, clock: &Clock) -> Services {
     let (dir, size) = (dir.path().to_owned(), CacheSize::Bytes(64 << 20));
     let store = store::Options { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
     let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
     let config = config::Upstream { proxy: None, no_proxy: Vec::new(), allow, rate_limit: None };
-    let upstreams = Upstreams::new(&config, Own { port: 1, addresses: Vec::new() }, clock.clone());
-    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Revalidate, other: Other::Pass };
-    let repos = Arc::new(Configured::new(&BTreeMap::new()).unwrap());
+    let upstreams = Upstreams::new(&config, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Revalidate, other: OtherContent::Pass };
+    let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let options = Options { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
     let store = Store::open(store).unwrap();
-    Handles::new(options, store, upstreams, Site::alone(), Telemetry::new(None), clock.clone()).unwrap()
+    Services::new(options, store, upstreams, Site::standalone(), Telemetry::new(None), clock.clone()).unwrap()
 }
 
 fn fetcher_in(dir: &TempDir) -> Fetcher {
-    Fetcher::new(handles_in(dir, &Clock::manual(Timestamp(1_000_000_000_000))))
+    Fetcher::new(services_in(dir, &Clock::manual(Timestamp(1_000_000_000_000))))
 }
 
 /// Returns the response of a server that sends its headers and whole body in one write.
-async fn answer(upstreams: &Upstreams, content: &[u8]) -> Answer {
+async fn upstream_response(upstreams: &Upstreams, content: &[u8]) -> UpstreamResponse {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let patience = Patience { connect: LONG, head: LONG, stall: LONG };
-    let request = Request { method: Method::GET, url, fields: HeaderMap::new(), body: None, patience };
+    let timeout = Timeouts { connect: LONG, head: LONG, stall: LONG };
+    let request = Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: timeout };
     let mut message = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", content.len()).into_bytes();
     message.extend_from_slice(content);
     tasks::spawn("server", async move {
@@ -61,15 +61,16 @@ fn bytes_received_with_headers_are_readable_immediately() {
     let download = async {
         let dir = tempfile::tempdir().unwrap();
         let (fetcher, content) = (fetcher_in(&dir), vec![7; 300_000]);
-        let answer = answer(&fetcher.handles().upstreams, &content).await;
+        let response = upstream_response(&fetcher.handles().upstreams, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, held) = mpsc::channel::<()>();
         let holding = tasks::blocking("hold", move || held.recv());
-        let (url, total) = (answer.url.clone(), answer.body.length());
-        let head = Head { status: StatusCode::OK, fields: HeaderMap::new() };
+        let (url, total) = (response.url.clone(), response.body.length());
+        let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
         let class = Class::Package;
-        let plan = Plan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
-        let new_download = NewDownload::new(plan, Source::Upstream(Box::new(answer)), vec![url], HeaderMap::new());
+        let plan =
+            ObjectPlan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
+        let new_download = NewDownload::new(plan, Source::Upstream(Box::new(response)), vec![url], HeaderMap::new());
         let Ok(download) = fetcher.start(new_download) else { panic!("not begun") };
         let first = download.reader().ready(0..u64::MAX).expect("a piece is there");
         assert!(
@@ -87,7 +88,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
 }
 
 /// Reads the request headers and returns the start of the requested range, if any.
-async fn asked(stream: &mut TcpStream) -> Option<u64> {
+async fn read_range_start(stream: &mut TcpStream) -> Option<u64> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
@@ -107,35 +108,36 @@ async fn late_side_request_does_not_overwrite_received_bytes() {
     let fetcher = fetcher_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let patience = Patience { connect: LONG, head: LONG, stall: LONG };
-    let request = Request { method: Method::GET, url: url.clone(), fields: HeaderMap::new(), body: None, patience };
+    let timeout = Timeouts { connect: LONG, head: LONG, stall: LONG };
+    let request =
+        Request { method: Method::GET, url: url.clone(), headers: HeaderMap::new(), body: None, timeouts: timeout };
     let upstreams = fetcher.handles().upstreams.clone();
     let fetched = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
-    assert_eq!(asked(&mut main).await, None);
+    assert_eq!(read_range_start(&mut main).await, None);
     let head = format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {TOTAL}\r\n\r\n");
     main.write_all(head.as_bytes()).await.unwrap();
     main.write_all(&[1; 1000]).await.unwrap();
 
-    let answer = fetched.await.unwrap();
-    let head = Head { status: StatusCode::OK, fields: answer.fields.clone() };
-    let plan = Plan {
+    let response = fetched.await.unwrap();
+    let head = Head { status: StatusCode::OK, headers: response.headers.clone() };
+    let plan = ObjectPlan {
         key: url.key_hash(),
         url: url.clone(),
         class: Class::Package,
         head,
-        total: answer.body.length(),
+        total: response.body.length(),
         digest: None,
         confirmed_at: None,
     };
-    let new_download = NewDownload::new(plan, Source::Upstream(Box::new(answer)), vec![url], HeaderMap::new());
+    let new_download = NewDownload::new(plan, Source::Upstream(Box::new(response)), vec![url], HeaderMap::new());
     let Ok(download) = fetcher.start(new_download) else { panic!("not begun") };
     // A reader far ahead triggers a side request, to which the server responds late.
     let mut ahead = download.reader();
     let far = ASIDE as u64..TOTAL as u64;
     let reading = tasks::spawn("read", async move { ahead.next(far).await.unwrap().unwrap() });
     let (mut aside, _) = server.accept().await.unwrap();
-    assert_eq!(asked(&mut aside).await, Some(ASIDE as u64));
+    assert_eq!(read_range_start(&mut aside).await, Some(ASIDE as u64));
     main.write_all(&vec![1; NEARLY - 1000]).await.unwrap();
     assert!(reading.await.unwrap().iter().all(|byte| *byte == 1));
     until(&download, || download.growing.present_until(0) == NEARLY as u64).await;
@@ -146,7 +148,7 @@ async fn late_side_request_does_not_overwrite_received_bytes() {
     // The node may close the connection as soon as it sees that it already has these bytes.
     let _ = aside.write_all(&vec![2; NEARLY - ASIDE]).await;
     drop(aside);
-    until(&download, || download.side.lock().under_way.is_empty()).await;
+    until(&download, || download.side.lock().in_progress.is_empty()).await;
     main.write_all(&[1; TOTAL - NEARLY]).await.unwrap();
     download.completed().await;
     assert!(download.entry().is_some());
@@ -155,7 +157,7 @@ async fn late_side_request_does_not_overwrite_received_bytes() {
 
 async fn until(download: &Download, is_so: impl Fn() -> bool) {
     while !is_so() {
-        download.wait_for_news().await;
+        download.wait_for_update().await;
     }
 }
 
@@ -181,28 +183,29 @@ impl Watcher for BusyDisk {
 /// Each thread uses 1 to 2 MiB. Without a limit, a fast client could leave one thread per file waiting for the disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
-    const FILES: usize = 3 * CROWD;
+    const FILES: usize = 3 * BUSY_DOWNLOADS;
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_in(&dir);
     let (go_on, wait) = mpsc::channel();
     fetcher.handles().store.set_watcher(Arc::new(BusyDisk(Mutex::new(wait))));
     let mut begun = Vec::new();
     for file in 0..FILES {
-        let answer = answer(&fetcher.handles().upstreams, format!("file {file}").as_bytes()).await;
-        let (url, total) = (answer.url.clone(), answer.body.length());
-        let (class, head) = (Class::Package, Head { status: StatusCode::OK, fields: HeaderMap::new() });
-        let plan = Plan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
-        let new_download = NewDownload::new(plan, Source::Upstream(Box::new(answer)), vec![url], HeaderMap::new());
+        let response = upstream_response(&fetcher.handles().upstreams, format!("file {file}").as_bytes()).await;
+        let (url, total) = (response.url.clone(), response.body.length());
+        let (class, head) = (Class::Package, Head { status: StatusCode::OK, headers: HeaderMap::new() });
+        let plan =
+            ObjectPlan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
+        let new_download = NewDownload::new(plan, Source::Upstream(Box::new(response)), vec![url], HeaderMap::new());
         let Ok(download) = fetcher.start(new_download) else { panic!("not begun") };
         until(&download, || download.is_complete()).await;
         begun.push(download);
     }
     let readable = begun.iter().filter(|download| download.reader().ready(0..4).is_some()).count();
-    assert_eq!(readable, CROWD, "the others get theirs when it has landed");
+    assert_eq!(readable, BUSY_DOWNLOADS, "the others get theirs when it has landed");
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let threads =
         status.lines().find_map(|line| line.strip_prefix("Threads:")).unwrap().trim().parse::<usize>().unwrap();
-    assert!(threads < 2 * LANDINGS_MAX + 32, "{threads}");
+    assert!(threads < 2 * COMMIT_THREADS_MAX + 32, "{threads}");
     drop(go_on);
     for download in begun {
         download.completed().await;

@@ -13,25 +13,25 @@ use super::hasher::Hasher;
 use super::write_buffer::WriteBuffer;
 use super::{Download, Source};
 use crate::fault::{Cause, Fault};
-use crate::rules::resume::{self, Part};
-use crate::store::Growing;
+use crate::rules::resume::{self, BodyPosition};
+use crate::store::PartialObject;
 
 /// If a server is silent for this long, the remainder is also requested on a second connection.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// During a continuous transfer, readers are notified after this many bytes, because each notification costs two
 /// context switches. It equals the amount that is sent to a client at once.
-const TELL_EVERY: u64 = 2 * 1024 * 1024;
+const NOTIFY_BYTES: u64 = 2 * 1024 * 1024;
 
 /// Readers are also notified of new bytes after this time. On a busy machine even a slow source may never appear idle,
 /// and peers switch to another source if they receive nothing.
-const TELL_PAUSE: Duration = Duration::from_millis(50);
+const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A response body that is being received.
 pub(super) struct Transfer {
     pub(super) source: Source,
     /// The range of the content that the body covers.
-    pub(super) part: Part,
+    pub(super) part: BodyPosition,
     /// Up to this offset, the body overlaps bytes that are already present. A difference means that the version has
     /// changed.
     pub(super) compare_until: u64,
@@ -44,34 +44,34 @@ impl Transfer {
         download.set_source(self.source.via());
         let at = self.part.at;
         let mut received =
-            Arriving { download, hasher, buffer: WriteBuffer::at(at), shown: at, shown_at: Instant::now() };
+            PendingWrites { download, hasher, buffer: WriteBuffer::at(at), shown: at, shown_at: Instant::now() };
         let ended = self.receive(&mut received).await;
         received.write_all()?;
         ended
     }
 
-    async fn receive(&mut self, received: &mut Arriving<'_>) -> Result<Option<u64>, Fault> {
+    async fn receive(&mut self, received: &mut PendingWrites<'_>) -> Result<Option<u64>, Fault> {
         let (download, host) = (received.download, self.source.host());
         let total = download.growing.total();
         let mut has_begun = false;
         loop {
             let next = self.next(download, received.buffer.end);
-            let Some(mut chunk) = received.written_while_waiting(next).await?? else { break };
-            download.progressed();
+            let Some(mut chunk) = received.flush_while_waiting(next).await?? else { break };
+            download.report_progress();
             let buffer = &mut received.buffer;
             buffer.skip(self.compare(&download.growing, buffer.end, &mut chunk, &host)?);
             if chunk.is_empty() {
                 continue;
             }
-            let fits = chunk.len().min(usize::try_from(download.room_at(buffer.end)).unwrap_or(usize::MAX));
+            let fits = chunk.len().min(usize::try_from(download.writable_at(buffer.end)).unwrap_or(usize::MAX));
             buffer.push(chunk.split_to(fits));
             received.write_what_is_due()?;
             if !std::mem::replace(&mut has_begun, true) {
                 // Yield to the reader that waits for the first chunk, because it may run on this thread.
-                received.tell();
+                received.notify_readers();
                 tokio::task::yield_now().await;
             }
-            received.written_while_waiting(download.keep_pace(fits as u64)).await?;
+            received.flush_while_waiting(download.throttle(fits as u64)).await?;
             match total {
                 _ if chunk.is_empty() => {}
                 Some(total) if received.buffer.end >= total => {
@@ -80,7 +80,7 @@ impl Transfer {
                 _ => return Ok(None),
             }
             if !download.worth_finishing() {
-                received.written_while_waiting(download.wait_for_a_reader()).await??;
+                received.flush_while_waiting(download.wait_for_reader()).await??;
             }
         }
         let (end, has_end) = (received.buffer.end, self.source.has_end() || download.plan().digest.is_some());
@@ -105,16 +105,16 @@ impl Transfer {
         if let Ok(chunk) = tokio::time::timeout(PAUSE, &mut chunk).await {
             return chunk;
         }
-        download.want_beside(at);
+        download.request_rest(at);
         tokio::select! {
             chunk = chunk => chunk,
-            () = download.until(|| (download.growing.present_until(at) > at).then_some(())) => Ok(None),
+            () = download.wait_until(|| (download.growing.present_until(at) > at).then_some(())) => Ok(None),
         }
     }
 
     /// Removes the bytes that are already present from the front of `chunk`, which starts at offset `at`, and returns
     /// their number. Fails if they differ from the file.
-    fn compare(&self, growing: &Growing, at: u64, chunk: &mut Bytes, host: &str) -> Result<u64, Fault> {
+    fn compare(&self, growing: &PartialObject, at: u64, chunk: &mut Bytes, host: &str) -> Result<u64, Fault> {
         let known = usize::try_from(self.compare_until.saturating_sub(at)).unwrap_or(usize::MAX).min(chunk.len());
         let theirs = chunk.split_to(known);
         if known > 0 && growing.bytes(at..at + known as u64)? != theirs {
@@ -125,7 +125,7 @@ impl Transfer {
 }
 
 /// Buffers received bytes. The buffer is flushed before every wait, so that readers are not delayed.
-struct Arriving<'a> {
+struct PendingWrites<'a> {
     download: &'a Download,
     hasher: &'a Hasher,
     buffer: WriteBuffer,
@@ -134,27 +134,27 @@ struct Arriving<'a> {
     shown_at: Instant,
 }
 
-impl Arriving<'_> {
+impl PendingWrites<'_> {
     fn write_what_is_due(&mut self) -> Result<(), Fault> {
         while let Some(end) = self.buffer.due() {
             self.write_until(end)?;
         }
-        if is_news(self.buffer.start - self.shown, self.shown_at.elapsed()) {
-            self.tell();
+        if should_notify(self.buffer.start - self.shown, self.shown_at.elapsed()) {
+            self.notify_readers();
         }
         Ok(())
     }
 
     fn write_all(&mut self) -> Result<(), Fault> {
         self.write_until(self.buffer.end)?;
-        self.tell();
+        self.notify_readers();
         Ok(())
     }
 
-    fn tell(&mut self) {
+    fn notify_readers(&mut self) {
         if self.shown < self.buffer.start {
             (self.shown, self.shown_at) = (self.buffer.start, Instant::now());
-            self.download.news.notify_waiters();
+            self.download.updates.notify_waiters();
         }
     }
 
@@ -170,7 +170,7 @@ impl Arriving<'_> {
     }
 
     /// Awaits `work`, first flushing the buffer if `work` is not ready immediately.
-    async fn written_while_waiting<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Fault> {
+    async fn flush_while_waiting<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Fault> {
         let mut work = pin!(work);
         if let Poll::Ready(done) = poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await {
             return Ok(done);
@@ -181,35 +181,35 @@ impl Arriving<'_> {
 }
 
 /// Returns whether to notify readers, given the new bytes and the time since the last notification.
-fn is_news(bytes: u64, pause: Duration) -> bool {
-    bytes >= TELL_EVERY || bytes > 0 && pause >= TELL_PAUSE
+fn should_notify(bytes: u64, pause: Duration) -> bool {
+    bytes >= NOTIFY_BYTES || bytes > 0 && pause >= NOTIFY_INTERVAL
 }
 
 /// Requests `gap` from a peer, or else from the upstream URL with index `source`.
-pub(super) async fn ask_again(download: &Download, gap: Range<u64>, source: usize) -> Result<Transfer, Fault> {
-    if let Some(peer) = download.ask_peers(&gap).await {
+pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: usize) -> Result<Transfer, Fault> {
+    if let Some(peer) = download.request_from_peers(&gap).await {
         tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "resuming a download");
-        let part = Part { at: gap.start, total: None };
+        let part = BodyPosition { at: gap.start, total: None };
         return Ok(Transfer { source: Source::Peer(Box::new(peer)), part, compare_until: gap.start });
     }
-    if download.terms.is_copy && !download.is_read() {
+    if download.options.is_copy && !download.has_readers() {
         return Err(Fault::internal("no peer has the rest of the file being replicated"));
     }
-    let sources = &download.terms.sources;
+    let sources = &download.options.sources;
     let Some(url) = sources.get(source % sources.len().max(1)) else {
         return Err(Fault::internal("the download has no source"));
     };
-    let question = question(download, &gap, source);
+    let request = gap_request(download, &gap, source);
     let same_source = download.began_with(source);
-    let (answer, part) = download.ask_upstream(url, download.version(), &question, same_source).await?;
+    let (response, part) = download.request_range(url, download.version(), &request, same_source).await?;
     tracing::info!(url = %download.plan().url, from = part.at, source = %url, "resuming a download");
-    Ok(Transfer { source: Source::Upstream(Box::new(answer)), part, compare_until: gap.start })
+    Ok(Transfer { source: Source::Upstream(Box::new(response)), part, compare_until: gap.start })
 }
 
 /// Builds the range request for `gap` to the upstream URL with index `source`.
-pub(super) fn question(download: &Download, gap: &Range<u64>, source: usize) -> resume::RangeRequest {
+pub(super) fn gap_request(download: &Download, gap: &Range<u64>, source: usize) -> resume::RangeRequest {
     let end = download.growing.total().filter(|total| gap.end != *total).map(|_| gap.end);
-    resume::question(download.version(), gap.start, end, download.began_with(source))
+    resume::range_request(download.version(), gap.start, end, download.began_with(source))
 }
 
 #[cfg(test)]
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn readers_are_notified_after_enough_bytes_or_time() {
-        assert!(is_news(TELL_EVERY, Duration::ZERO) && !is_news(TELL_EVERY - 1, Duration::ZERO));
-        assert!(is_news(1, TELL_PAUSE) && !is_news(0, Duration::from_secs(9)));
+        assert!(should_notify(NOTIFY_BYTES, Duration::ZERO) && !should_notify(NOTIFY_BYTES - 1, Duration::ZERO));
+        assert!(should_notify(1, NOTIFY_INTERVAL) && !should_notify(0, Duration::from_secs(9)));
     }
 }

@@ -19,17 +19,17 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use crate::content::Url;
-use crate::family::{Class, Wanted, Which};
+use crate::family::{Class, ExpectedContent, VersionSelector};
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Fetch, Fetched, SmallAnswer, small, store_file};
+use crate::fetch::{FetchOutcome, FetchRequest, SmallResponse, read_small_response, store_file};
 use crate::os::tasks;
-use crate::proxy::{Asked, DerivedEntry, Proxy, Reply};
-use crate::repository::Named;
+use crate::proxy::{ClientRequest, DerivedEntry, Proxy, ProxyResponse};
+use crate::repository::ResolvedUrl;
 use crate::rules::version::conditions;
 use crate::rules::{hops, packages};
-use crate::store::{Entry, Plan};
+use crate::store::{Entry, ObjectPlan};
 use crate::telemetry::Outcome;
-use crate::upstream::{Answer, Request};
+use crate::upstream::{Request, UpstreamResponse};
 
 /// Maximum page size in bytes, before and after decompression. This is three times the largest page on the public
 /// index.
@@ -48,34 +48,34 @@ const ATTEMPTS_MAX: usize = 3;
 
 /// Returns whether an installer is requesting an index page. The request headers decide, because a browser's request
 /// for the same URL is handled like any other.
-pub fn is_page(url: &Url, fields: &HeaderMap) -> bool {
-    url.path().ends_with('/') && url.query().is_none() && form(fields).is_some()
+pub fn is_page(url: &Url, headers: &HeaderMap) -> bool {
+    url.path().ends_with('/') && url.query().is_none() && page_format(headers).is_some()
 }
 
 /// Returns the media types in `Accept`, except those that have a quality of zero.
-fn accepted(fields: &HeaderMap) -> impl Iterator<Item = &str> {
+fn accepted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let is_zero = |parameter: &str| parameter.strip_prefix("q=").is_some_and(|quality| quality.parse() == Ok(0_f32));
-    let values = fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).filter_map(move |range| {
         let mut parts = range.split(';').map(str::trim);
         parts.next().filter(|_| !parts.any(is_zero))
     })
 }
 
-fn form(fields: &HeaderMap) -> Option<&'static str> {
-    let versioned = || accepted(fields).filter(|kind| kind.starts_with("application/vnd.pypi.simple."));
+fn page_format(headers: &HeaderMap) -> Option<&'static str> {
+    let versioned = || accepted(headers).filter(|kind| kind.starts_with("application/vnd.pypi.simple."));
     if versioned().any(|kind| kind.ends_with("+json")) {
         return Some(JSON);
     }
-    let is_pip = fields.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"pip/"));
+    let is_pip = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"pip/"));
     (is_pip || versioned().next().is_some()).then_some(HTML)
 }
 
 /// Serves an index page in the format that the installer accepts.
-pub async fn answer(proxy: &Proxy, asked: &Asked) -> Reply {
-    let mut reply = get(proxy, asked).await.unwrap_or_else(|fault| proxy.refuse(&fault, &asked.url));
+pub async fn handle(proxy: &Proxy, request: &ClientRequest) -> ProxyResponse {
+    let mut reply = get(proxy, request).await.unwrap_or_else(|fault| proxy.error_response(&fault, &request.url));
     if reply.status.is_success() {
-        label_html(&asked.fields, &mut reply.fields);
+        label_html(&request.headers, &mut reply.headers);
     }
     reply
 }
@@ -91,10 +91,10 @@ fn label_html(request: &HeaderMap, response: &mut HeaderMap) {
     }
 }
 
-async fn get(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
-    proxy.check_hops(&asked.fields)?;
+async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+    proxy.check_hops(&request.headers)?;
     for _ in 0..ATTEMPTS_MAX {
-        match attempt(proxy, asked).await {
+        match attempt(proxy, request).await {
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) | Err(Fault { cause: Cause::Corrupt { .. }, .. }) => {}
             Err(fault) => return Err(fault),
@@ -104,28 +104,30 @@ async fn get(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
 }
 
 /// Returns `None` if the cached page was removed during the attempt, and `Corrupt` if it was damaged.
-async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
-    let form = form(&asked.fields).unwrap_or(HTML);
+async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyResponse>, Fault> {
+    let form = page_format(&request.headers).unwrap_or(HTML);
     // The JSON and HTML pages are cached separately, so that neither replaces the other.
-    let key = if form == JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.name(&asked.url)?;
+    let key = if form == JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.name(&request.url)?;
     let (store, fetcher) = (&proxy.handles().store, &proxy.fetcher);
-    let wanted = Wanted { class: Class::MutableMetadata, which: Which::Current };
+    let wanted = ExpectedContent { class: Class::MutableMetadata, selector: VersionSelector::Current };
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
-    let named = Named { key, sources: vec![asked.url.clone()] };
-    let fields = hops::sites_of(&asked.fields);
-    let fetch = Fetch { cached: cached.clone(), fields, ..Fetch::new(named, wanted) };
+    let named = ResolvedUrl { key, sources: vec![request.url.clone()] };
+    let headers = hops::cdn_loop_headers(&request.headers);
+    let fetch = FetchRequest { cached: cached.clone(), headers, ..FetchRequest::new(named, wanted) };
     // A response to a request with credentials must not be cached or shared.
-    if let Some(password) = asked.fields.get(AUTHORIZATION) {
-        let fields = HeaderMap::from_iter([(AUTHORIZATION, password.clone())]);
-        let answer = ask(proxy, &fetch, form, fields).await?;
-        return Ok(Some(proxy.small_reply(asked, &led_back(proxy, answer, Some(asked.url.clone())).await?)));
+    if let Some(password) = request.headers.get(AUTHORIZATION) {
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, password.clone())]);
+        let response = request_page(proxy, &fetch, form, headers).await?;
+        return Ok(Some(
+            proxy.small_response(request, &with_rewritten_links(proxy, response, Some(request.url.clone())).await?),
+        ));
     }
     let (waiter, leader) = fetcher.enter(&fetch);
     let (asking, own) = (proxy.clone(), fetch.clone());
     let work = leader.map(|leader| {
         async move {
             if let Some(leader) = leader.if_needed().await {
-                leader.finish(bring(&asking, &own, form).await);
+                leader.finish(fetch_page(&asking, &own, form).await);
             }
         }
         .boxed()
@@ -133,26 +135,26 @@ async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
     let (fetched, has_joined) = tasks::alongside("fetch", work, waiter.outcome()).await;
     let max = page::OUTPUT_MAX as u64;
     let (entry, outcome) = match fetched {
-        Fetched::Small(answer) => return Ok(Some(proxy.small_reply(asked, &answer))),
-        Fetched::Confirmed => (cached, Outcome::RefreshUnmodified),
-        Fetched::Replaced(entry) => {
+        FetchOutcome::Small(response) => return Ok(Some(proxy.small_response(request, &response))),
+        FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
+        FetchOutcome::Replaced(entry) => {
             (Some(entry), if has_joined { Outcome::Collapsed } else { Outcome::RefreshModified })
         }
-        Fetched::Completed => (store.lookup(fetch.key).await?, Outcome::Collapsed),
-        Fetched::Stale(_) => (cached, Outcome::Stale),
+        FetchOutcome::Completed => (store.lookup(fetch.key).await?, Outcome::Collapsed),
+        FetchOutcome::Stale(_) => (cached, Outcome::Stale),
         // Another request found the index down, and is downloading the page from a peer.
-        Fetched::Download(download) => {
-            return proxy.buffered_reply(asked, &download, Outcome::Stale, max).await.map(Some);
+        FetchOutcome::Download(download) => {
+            return proxy.buffered_reply(request, &download, Outcome::Stale, max).await.map(Some);
         }
-        Fetched::Failed(fault) => {
+        FetchOutcome::Failed(fault) => {
             let download = fetcher.fetch_only_from_peers(&fetch).await.ok_or(fault)?;
-            return proxy.buffered_reply(asked, &download, Outcome::Stale, max).await.map(Some);
+            return proxy.buffered_reply(request, &download, Outcome::Stale, max).await.map(Some);
         }
         _ => (None, Outcome::Error),
     };
     let Some(entry) = entry else { return Ok(None) };
     let blob = store.open_blob(&entry).await?;
-    let mut reply = proxy.stored_reply(asked, entry, blob, outcome);
+    let mut reply = proxy.stored_response(request, entry, blob, outcome);
     // Reading the page detects damage before the response begins. The page is still sent from the cache, so that slow
     // clients do not each hold a copy in memory.
     proxy.read_whole(&mut reply.content, max).await?;
@@ -160,61 +162,70 @@ async fn attempt(proxy: &Proxy, asked: &Asked) -> Result<Option<Reply>, Fault> {
 }
 
 /// Revalidates the cached page with the index, and caches the new page if it has changed.
-async fn bring(proxy: &Proxy, fetch: &Fetch, form: &'static str) -> Fetched {
+async fn fetch_page(proxy: &Proxy, fetch: &FetchRequest, form: &'static str) -> FetchOutcome {
     let cached = fetch.cached.clone();
-    let failed = |fault| if fetch.cached.is_some() { Fetched::Stale(fault) } else { Fetched::Failed(fault) };
-    let known = cached.as_ref().map(|entry| conditions(&entry.head.fields)).unwrap_or_default();
-    let answer = match ask(proxy, fetch, form, known).await {
-        Ok(answer) => answer,
+    let failed = |fault| if fetch.cached.is_some() { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) };
+    let known = cached.as_ref().map(|entry| conditions(&entry.head.headers)).unwrap_or_default();
+    let response = match request_page(proxy, fetch, form, known).await {
+        Ok(response) => response,
         Err(fault) => return failed(fault),
     };
-    if let (StatusCode::NOT_MODIFIED, Some(entry)) = (answer.status, &cached) {
-        proxy.handles().store.confirm(entry, None);
-        return Fetched::Confirmed;
+    if let (StatusCode::NOT_MODIFIED, Some(entry)) = (response.status, &cached) {
+        proxy.handles().store.mark_revalidated(entry, None);
+        return FetchOutcome::Revalidated;
     }
-    if answer.status.is_server_error() || answer.status == StatusCode::TOO_MANY_REQUESTS {
-        return failed(Fault::status(answer.url.host(), answer.status, &answer.fields));
+    if response.status.is_server_error() || response.status == StatusCode::TOO_MANY_REQUESTS {
+        return failed(Fault::status(response.url.host(), response.status, &response.headers));
     }
-    let page = match led_back(proxy, answer, None).await {
+    let page = match with_rewritten_links(proxy, response, None).await {
         Ok(page) => page,
         Err(fault) => return failed(fault),
     };
-    match keep(proxy, fetch, &page).await {
-        Some(entry) => Fetched::Replaced(entry),
-        None => Fetched::Small(Arc::new(page)),
+    match cache_page(proxy, fetch, &page).await {
+        Some(entry) => FetchOutcome::Replaced(entry),
+        None => FetchOutcome::Small(Arc::new(page)),
     }
 }
 
-async fn ask(proxy: &Proxy, fetch: &Fetch, form: &'static str, more: HeaderMap) -> Result<Answer, Fault> {
-    let mut fields = fetch.request_fields(&proxy.handles().hops);
-    fields.insert(ACCEPT, HeaderValue::from_static(form));
+async fn request_page(
+    proxy: &Proxy,
+    fetch: &FetchRequest,
+    form: &'static str,
+    more: HeaderMap,
+) -> Result<UpstreamResponse, Fault> {
+    let mut headers = fetch.request_headers(&proxy.handles().hops);
+    headers.insert(ACCEPT, HeaderValue::from_static(form));
     // Compression shrinks an index page to about a tenth of its size.
-    fields.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-    fields.extend(more);
+    headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+    headers.extend(more);
     let url =
         fetch.sources.first().cloned().ok_or_else(|| Fault::internal("the page does not belong to a package index"))?;
-    let request = Request::new(Method::GET, url, fields);
+    let request = Request::new(Method::GET, url, headers);
     proxy.handles().upstreams.fetch(request).await
 }
 
 /// Reads a whole response, rewrites the page's links to point to this node, and records the checksums that it lists.
-/// See `page::lead_back` for `private_to`.
-async fn led_back(proxy: &Proxy, mut answer: Answer, private_to: Option<Url>) -> Result<SmallAnswer, Fault> {
-    if answer.status != StatusCode::OK {
-        return small(answer).await;
+/// See `page::rewrite_links` for `private_to`.
+async fn with_rewritten_links(
+    proxy: &Proxy,
+    mut response: UpstreamResponse,
+    private_to: Option<Url>,
+) -> Result<SmallResponse, Fault> {
+    if response.status != StatusCode::OK {
+        return read_small_response(response).await;
     }
-    let (url, mut fields) = (answer.url.clone(), std::mem::take(&mut answer.fields));
-    let (text, end) = answer.body.read(PAGE_MAX).await;
+    let (url, mut headers) = (response.url.clone(), std::mem::take(&mut response.headers));
+    let (text, end) = response.body.read(PAGE_MAX).await;
     end?;
-    let is_packed = fields.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
-    fields.remove(CONTENT_LENGTH);
+    let is_packed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
+    headers.remove(CONTENT_LENGTH);
     let page = tasks::blocking("read a page", move || {
         let text = if is_packed { decompress(&text, &url)? } else { text };
-        page::lead_back(&text, &url, private_to.as_ref()).map_err(|excess| over_limit(excess.to_string()))
+        page::rewrite_links(&text, &url, private_to.as_ref()).map_err(|excess| over_limit(excess.to_string()))
     });
     let page = page.await.map_err(|panic| Fault::internal(panic.to_string()))??;
-    proxy.handles().options.generations.learn_files(page.digests);
-    Ok(SmallAnswer { status: answer.status, fields, body: Bytes::from(page.text), via: answer.via.to_string() })
+    proxy.handles().options.generations.record_page_digests(page.digests);
+    Ok(SmallResponse { status: response.status, headers, body: Bytes::from(page.text), via: response.via.to_string() })
 }
 
 /// Decompresses the gzip page that came from `url`.
@@ -233,9 +244,9 @@ fn over_limit(detail: String) -> Fault {
 }
 
 /// Caches a page for use while its index is down, if it is cacheable and there is enough disk space.
-async fn keep(proxy: &Proxy, fetch: &Fetch, page: &SmallAnswer) -> Option<Arc<Entry>> {
-    packages::storable(&fetch.url, page.status, &page.fields).ok()?;
-    let head = packages::stored_head(&page.fields, proxy.handles().clock.now());
-    let plan = Plan::new(fetch.url.clone(), fetch.key, fetch.wanted.class, head, Some(page.body.len() as u64));
+async fn cache_page(proxy: &Proxy, fetch: &FetchRequest, page: &SmallResponse) -> Option<Arc<Entry>> {
+    packages::storable(&fetch.url, page.status, &page.headers).ok()?;
+    let head = packages::stored_head(&page.headers, proxy.handles().clock.now());
+    let plan = ObjectPlan::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, Some(page.body.len() as u64));
     store_file(&proxy.handles().store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
 }

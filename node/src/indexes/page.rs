@@ -47,10 +47,10 @@ pub(super) struct Page {
 ///
 /// If the client has sent credentials, `private_to` is the URL that they are for. Links to other servers then bypass
 /// the node: an installer sends its credentials with every request to the node, which would forward them.
-pub(super) fn lead_back(text: &[u8], base: &Url, private_to: Option<&Url>) -> Result<Page, Excess> {
+pub(super) fn rewrite_links(text: &[u8], base: &Url, private_to: Option<&Url>) -> Result<Page, Excess> {
     let links = match text.trim_ascii_start().starts_with(b"{") {
-        true => in_json(text)?,
-        false => in_html(text)?,
+        true => json_links(text)?,
+        false => html_links(text)?,
     };
     let (mut page, mut copied, mut base) = (Page::default(), 0, base.clone());
     let mut processed = 0;
@@ -63,7 +63,7 @@ pub(super) fn lead_back(text: &[u8], base: &Url, private_to: Option<&Url>) -> Re
         let Some(url) = resolve(&base, address).filter(|_| !address.is_empty()) else { continue };
         // The base always leads to the node, because the rewritten links are relative to it.
         let bypasses = !is_base && private_to.is_some_and(|index| !same_server(index, &url));
-        let address = if bypasses { url.to_string() } else { at_node(&url) };
+        let address = if bypasses { url.to_string() } else { node_url(&url) };
         page.text.extend_from_slice(&text[copied..place.start]);
         page.text.extend_from_slice(written(&format!("{address}{fragment}")).as_bytes());
         copied = place.end;
@@ -79,7 +79,7 @@ pub(super) fn lead_back(text: &[u8], base: &Url, private_to: Option<&Url>) -> Re
 
 /// Returns the path under which a client requests `url` from a node. It is absolute, because Python collapses the three
 /// slashes when it resolves a relative link.
-fn at_node(url: &Url) -> String {
+fn node_url(url: &Url) -> String {
     let scheme = if url.is_https() { "HTTPS///" } else { "" };
     format!("/{scheme}{}{}", url.authority(), url.path_and_query())
 }
@@ -109,7 +109,7 @@ fn add_link<'t>(links: &mut Vec<Link<'t>>, link: Link<'t>) -> Result<(), Excess>
 }
 
 /// Finds the `href` of each `<a>` and `<base>` element, tolerating malformed HTML as browsers do.
-fn in_html(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
+fn html_links(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
     let (mut links, mut at) = (Vec::new(), 0);
     while let Some(tag) = text[at..].iter().position(|byte| *byte == b'<').map(|offset| at + offset + 1) {
         let rest = &text[tag..];
@@ -186,7 +186,7 @@ fn quoted(link: &str) -> String {
 }
 
 /// Finds the `url` and SHA-256 digest of each element of `files`.
-fn in_json(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
+fn json_links(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
     let mut links: Vec<Link<'_>> = Vec::new();
     // This stack holds the most recent key of each open object or array.
     let mut keys: Vec<String> = Vec::new();
@@ -216,14 +216,14 @@ fn in_json(text: &[u8]) -> Result<Vec<Link<'_>>, Excess> {
                 let is_in_file = keys.first().is_some_and(|first| first == "files");
                 match &keys[..] {
                     _ if is_key => keys.iter_mut().last().into_iter().for_each(|last| last.clone_from(&value)),
-                    [_, _, field] if is_in_file && field == "url" => {
+                    [_, _, header] if is_in_file && header == "url" => {
                         let written = |link: &str| serde_json::Value::from(link).to_string();
                         add_link(
                             &mut links,
                             Link { place, target: value.into(), digest: None, is_base: false, written },
                         )?;
                     }
-                    [_, _, field, algorithm] if is_in_file && field == "hashes" && algorithm == "sha256" => {
+                    [_, _, header, algorithm] if is_in_file && header == "hashes" && algorithm == "sha256" => {
                         sha256 = Digest::from_hex(Algorithm::Sha256, &value);
                     }
                     _ => {}
@@ -260,7 +260,7 @@ mod tests {
 
     fn page(text: &str) -> (String, Vec<(String, bool)>) {
         let base = Url::parse("https://index.example.org/simple/a/").unwrap();
-        let page = lead_back(text.replace("SHA", SHA256).as_bytes(), &base, None).unwrap();
+        let page = rewrite_links(text.replace("SHA", SHA256).as_bytes(), &base, None).unwrap();
         let digests = page.digests.iter().map(|(url, digest)| (url.to_string(), digest.hex() == SHA256)).collect();
         (String::from_utf8(page.text).unwrap().replace(SHA256, "SHA"), digests)
     }
@@ -318,7 +318,7 @@ mod tests {
             // These links add nothing to the output, but the long base counts for each of them.
             (base + &"<a href=#>".repeat(OUTPUT_MAX / 4000), Excess::Output),
         ] {
-            assert_eq!(lead_back(text.as_bytes(), &url, None).err(), Some(excess));
+            assert_eq!(rewrite_links(text.as_bytes(), &url, None).err(), Some(excess));
         }
     }
 
@@ -338,7 +338,7 @@ mod tests {
                 "<base href='/HTTPS///b.example.org/'><a href='https://b.example.org/a.whl'>",
             ),
         ] {
-            let page = lead_back(link.as_bytes(), base, Some(&index)).unwrap();
+            let page = rewrite_links(link.as_bytes(), base, Some(&index)).unwrap();
             assert_eq!(String::from_utf8(page.text).unwrap(), expected);
         }
     }
@@ -348,7 +348,7 @@ mod tests {
         fn any_text_is_handled(text in "(<a |<base |href=|[\\[\\]{}<>\"'=#:/,]|url|files|\\PC){0,40}") {
             let base = Url::parse("https://index.example.org/simple/a/").unwrap();
             for text in [text.clone(), format!("{{{text}"), format!("{{\"files\": [{{{text}")] {
-                lead_back(text.as_bytes(), &base, None).unwrap();
+                rewrite_links(text.as_bytes(), &base, None).unwrap();
             }
         }
     }

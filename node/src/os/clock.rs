@@ -61,7 +61,7 @@ impl std::ops::Add<Duration> for Timestamp {
 }
 
 /// Interval between checks of the wall clock for a forward jump, in milliseconds.
-const LOOK_EVERY: u64 = 1000;
+const POLL_INTERVAL: u64 = 1000;
 
 /// Forward jumps of the wall clock that are shorter than this many milliseconds are ignored.
 const STEP_MIN: u64 = 1000;
@@ -72,31 +72,31 @@ pub struct Clock(Source);
 
 #[derive(Debug, Clone)]
 enum Source {
-    System(Arc<Running>),
+    System(Arc<MonotonicState>),
     Manual(Arc<AtomicU64>),
 }
 
 /// State of the monotonic clock, in milliseconds: the wall-clock time of the boot, and the uptime at which the wall
 /// clock was last checked.
 #[derive(Debug)]
-struct Running {
+struct MonotonicState {
     started_at: AtomicU64,
-    looked_at: AtomicU64,
+    checked_at: AtomicU64,
 }
 
-impl Running {
+impl MonotonicState {
     fn new(up: u64, wall: Timestamp) -> Self {
-        Self { started_at: wall.0.saturating_sub(up).into(), looked_at: up.into() }
+        Self { started_at: wall.0.saturating_sub(up).into(), checked_at: up.into() }
     }
 
-    /// Returns the boot time plus the uptime `up`.
+    /// Returns the boot time plus the uptime `uptime`.
     ///
     /// Forward jumps of the wall clock are followed, because a machine without a clock battery boots with a time in the
     /// past and corrects it later. Backward jumps are ignored, so that ages keep increasing.
     fn now(&self, up: u64, wall: impl FnOnce() -> Timestamp) -> Timestamp {
-        let looked_at = self.looked_at.load(Ordering::Relaxed);
-        let is_due = up >= looked_at.saturating_add(LOOK_EVERY);
-        if is_due && self.looked_at.compare_exchange(looked_at, up, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+        let checked_at = self.checked_at.load(Ordering::Relaxed);
+        let is_due = up >= checked_at.saturating_add(POLL_INTERVAL);
+        if is_due && self.checked_at.compare_exchange(checked_at, up, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             let started_at = wall().0.saturating_sub(up);
             let step = started_at.saturating_sub(self.started_at.load(Ordering::Relaxed));
             if step >= STEP_MIN {
@@ -109,7 +109,7 @@ impl Running {
 }
 
 /// Returns the milliseconds since boot, including time spent suspended, which `Instant` would omit.
-fn up() -> u64 {
+fn uptime() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
     u64::try_from(time.tv_sec).unwrap_or(0) * 1000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000
 }
@@ -122,7 +122,7 @@ fn wall() -> Timestamp {
 impl Clock {
     /// Creates a clock that follows the system time.
     pub fn system() -> Self {
-        Self(Source::System(Arc::new(Running::new(up(), wall()))))
+        Self(Source::System(Arc::new(MonotonicState::new(uptime(), wall()))))
     }
 
     /// Creates a clock for tests that moves only when `advance` is called.
@@ -133,7 +133,7 @@ impl Clock {
     /// Returns the current time for measuring ages. The value never decreases.
     pub fn now(&self) -> Timestamp {
         match &self.0 {
-            Source::System(running) => running.now(up(), wall),
+            Source::System(running) => running.now(uptime(), wall),
             Source::Manual(at) => Timestamp(at.load(Ordering::Relaxed)),
         }
     }
@@ -202,17 +202,17 @@ mod tests {
     #[test]
     fn time_spent_suspended_counts_towards_ages() {
         const HOUR: u64 = 3_600_000;
-        let running = Running::new(5 * HOUR, Timestamp(100 * HOUR));
+        let running = MonotonicState::new(5 * HOUR, Timestamp(100 * HOUR));
         let before = running.now(5 * HOUR, || unreachable!("it has just been looked at"));
         assert_eq!(running.now(13 * HOUR, || Timestamp(108 * HOUR)).since(before), Duration::from_secs(8 * 3600));
-        assert!(up() >= u64::try_from(clock_gettime(ClockId::Monotonic).tv_sec).unwrap() * 1000);
+        assert!(uptime() >= u64::try_from(clock_gettime(ClockId::Monotonic).tv_sec).unwrap() * 1000);
     }
 
     #[test]
     fn wall_clock_jumps_are_followed_forwards_but_not_backwards() {
         const YEAR: u64 = 365 * 86_400_000;
         // The machine booted 30 seconds ago, and its wall clock still shows 1970.
-        let running = Running::new(30_000, Timestamp(30_000));
+        let running = MonotonicState::new(30_000, Timestamp(30_000));
         assert_eq!(running.now(31_500, || Timestamp(31_700)), Timestamp(31_500), "that is nothing");
         assert_eq!(running.now(33_000, || Timestamp(56 * YEAR)), Timestamp(56 * YEAR));
         assert_eq!(running.now(33_999, || unreachable!("once a second")), Timestamp(56 * YEAR + 999));

@@ -37,8 +37,8 @@ pub fn is_in_memory(path: &Path) -> bool {
 
 /// Returns whether files in this directory can be memory-mapped, which some network and FUSE file systems do not
 /// support. The check briefly creates a small file.
-pub fn maps_files(folder: &Path) -> io::Result<bool> {
-    let path = folder.join(format!("probe-{}", std::process::id()));
+pub fn supports_mmap(dir: &Path) -> io::Result<bool> {
+    let path = dir.join(format!("probe-{}", std::process::id()));
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
     let _ = fs::remove_file(&path);
     file.set_len(1)?;
@@ -51,15 +51,15 @@ pub mod tests {
 
     /// Creates a temporary directory next to the test binary. The default temporary directory may be a tmpfs, where
     /// reads never touch a disk.
-    pub fn folder_on_disk() -> tempfile::TempDir {
+    pub fn dir_on_disk() -> tempfile::TempDir {
         tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
     }
 
     #[test]
     fn mmap_probe_succeeds_on_a_disk_and_leaves_no_file() {
-        let folder = folder_on_disk();
-        assert!(maps_files(folder.path()).unwrap() && !is_in_memory(folder.path()));
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
-        assert!(maps_files(&folder.path().join("missing")).is_err());
+        let dir = dir_on_disk();
+        assert!(supports_mmap(dir.path()).unwrap() && !is_in_memory(dir.path()));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+        assert!(supports_mmap(&dir.path().join("missing")).is_err());
     }
 }

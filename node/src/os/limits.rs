@@ -29,9 +29,9 @@ fn total_memory(meminfo: &str) -> Option<u64> {
 
 /// Returns the lowest memory limit of this process's cgroup and all of its visible ancestors.
 fn lowest_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let mounts = mounts.lines().filter_map(Hierarchy::parse);
+    let mounts = mounts.lines().filter_map(CgroupHierarchy::parse);
     let limits = mounts.flat_map(|mount| {
-        let group = mount.folder_of(groups);
+        let group = mount.dir_of(groups);
         let enclosing = group.ancestors().take_while(|at| at.starts_with(&mount.at)).map(PathBuf::from);
         enclosing.collect::<Vec<_>>()
     });
@@ -41,14 +41,14 @@ fn lowest_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<Strin
 }
 
 /// A mounted cgroup hierarchy that can limit memory.
-struct Hierarchy {
+struct CgroupHierarchy {
     at: PathBuf,
     /// The cgroup that appears at the mount point, as a path in the kernel's full hierarchy.
     root: PathBuf,
     is_unified: bool,
 }
 
-impl Hierarchy {
+impl CgroupHierarchy {
     /// Parses a line of `/proc/self/mountinfo`. Returns `None` unless the mount is a cgroup that can limit memory.
     fn parse(line: &str) -> Option<Self> {
         let (mount, kind) = line.split_once(" - ")?;
@@ -65,7 +65,7 @@ impl Hierarchy {
 
     /// Returns the directory of this process's cgroup, given the contents of `/proc/self/cgroup`. Falls back to the
     /// mount point, because a container may have its own cgroup mounted there under a different name.
-    fn folder_of(&self, groups: &str) -> PathBuf {
+    fn dir_of(&self, groups: &str) -> PathBuf {
         let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
         let own = lines.find(|(controllers, _)| match self.is_unified {
             true => controllers.is_empty(),

@@ -7,30 +7,30 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// The smoothed fraction of the machine's CPU capacity that this process uses.
 #[derive(Debug, Default)]
-pub struct Busyness(Mutex<Option<Measured>>);
+pub struct CpuLoad(Mutex<Option<LoadSample>>);
 
 #[derive(Debug, Clone, Copy)]
-struct Measured {
-    processor: Duration,
+struct LoadSample {
+    cpu_time: Duration,
     at: Duration,
     part: f64,
 }
 
-impl Busyness {
+impl CpuLoad {
     /// Takes a sample and returns the load over the last few seconds, from 0 to 1. Call it about once per second.
     pub fn now(&self) -> f64 {
-        let (processor, at) = (time(ClockId::ProcessCPUTime), time(ClockId::Monotonic));
+        let (processor, at) = (cpu_time(ClockId::ProcessCPUTime), cpu_time(ClockId::Monotonic));
         let mut last = self.0.lock();
         let part = match *last {
             Some(last) if at > last.at => {
                 let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-                let used = processor.saturating_sub(last.processor).as_secs_f64();
+                let used = processor.saturating_sub(last.cpu_time).as_secs_f64();
                 smoothed(last.part, used / ((at - last.at).as_secs_f64() * processors))
             }
             Some(last) => last.part,
             None => 0.0,
         };
-        *last = Some(Measured { processor, at, part });
+        *last = Some(LoadSample { cpu_time: processor, at, part });
         part
     }
 }
@@ -40,7 +40,7 @@ fn smoothed(before: f64, now: f64) -> f64 {
     (before + now.clamp(0.0, 1.0)) / 2.0
 }
 
-fn time(clock: ClockId) -> Duration {
+fn cpu_time(clock: ClockId) -> Duration {
     let time = clock_gettime(clock);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
@@ -54,8 +54,8 @@ mod tests {
         assert_eq!(smoothed(0.0, 1.0), 0.5);
         assert_eq!(smoothed(0.5, 7.0), 0.75);
         assert_eq!(smoothed(0.5, 0.0), 0.25);
-        let busyness = Busyness::default();
-        assert_eq!(busyness.now(), 0.0, "nothing is known yet");
-        assert!((0.0..=1.0).contains(&busyness.now()));
+        let cpu_load = CpuLoad::default();
+        assert_eq!(cpu_load.now(), 0.0, "nothing is known yet");
+        assert!((0.0..=1.0).contains(&cpu_load.now()));
     }
 }

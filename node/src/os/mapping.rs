@@ -40,7 +40,7 @@ unsafe impl Sync for Mapping {}
 impl Mapping {
     /// Maps the first `len` bytes of the file, and fails if the file is shorter. An empty mapping has no address.
     pub fn new(file: File, len: u64) -> io::Result<Arc<Self>> {
-        let len = present(&file, len)?;
+        let len = checked_len(&file, len)?;
         let base = map(&file, len)?;
         Ok(Arc::new(Self { base, len, file }))
     }
@@ -48,15 +48,15 @@ impl Mapping {
     /// Like `new`, but succeeds even if `mmap` fails, for callers that can read the file instead. [`Self::is_mapped`]
     /// reports whether the file was mapped. Some file systems do not support `mmap`, and the number of mappings per
     /// process is limited.
-    pub fn if_possible(file: File, len: u64) -> io::Result<Arc<Self>> {
-        let len = present(&file, len)?;
+    pub fn new_or_unmapped(file: File, len: u64) -> io::Result<Arc<Self>> {
+        let len = checked_len(&file, len)?;
         let base = map(&file, len).unwrap_or(std::ptr::null_mut());
         Ok(Arc::new(Self { base, len, file }))
     }
 
     /// Like `new`, but copies the contents into memory if the file cannot be mapped.
-    pub fn or_copy(file: File, len: u64) -> io::Result<Arc<Self>> {
-        let len = present(&file, len)?;
+    pub fn new_or_copy(file: File, len: u64) -> io::Result<Arc<Self>> {
+        let len = checked_len(&file, len)?;
         let base = map(&file, len).or_else(|_| copy(&file, len))?;
         Ok(Arc::new(Self { base, len, file }))
     }
@@ -123,23 +123,23 @@ impl Mapping {
         }
         // The arrays stand for `struct cachestat_range` and `struct cachestat` from linux/mman.h. The first field of
         // `struct cachestat` is `nr_cache`.
-        let asked = [range.start, range.end - range.start];
-        let mut told = [0_u64; 5];
+        let request = [range.start, range.end - range.start];
+        let mut result = [0_u64; 5];
         let file = self.file.as_raw_fd();
         // SAFETY: both arrays have the size of the kernel's structures and outlive the call.
-        let done = unsafe { libc::syscall(CACHESTAT, file, asked.as_ptr(), told.as_mut_ptr(), 0) };
+        let done = unsafe { libc::syscall(CACHESTAT, file, request.as_ptr(), result.as_mut_ptr(), 0) };
         if done != 0 {
             IS_KNOWN.store(false, Ordering::Relaxed);
             return None;
         }
-        Some(told[0])
+        Some(result[0])
     }
 
     /// Loads the range into the page cache by sending it to `/dev/null`. Blocks on the disk.
     ///
     /// `sendfile` copies nothing and triggers read-ahead, which allocates large folios. Those are cheaper to send than
     /// the single pages that `fadvise` loads. An error means that the disk failed or the file was truncated.
-    pub fn read_in(&self, range: Range<u64>) -> io::Result<()> {
+    pub fn load_into_page_cache(&self, range: Range<u64>) -> io::Result<()> {
         let nowhere = File::options().write(true).open("/dev/null")?;
         let mut at = range.start;
         while at < range.end {
@@ -159,7 +159,7 @@ impl Mapping {
     pub fn read(&self, range: Range<usize>) -> io::Result<&[u8]> {
         let bytes = self.as_slice().get(range.clone()).ok_or(io::ErrorKind::UnexpectedEof)?;
         if !self.is_up_to_date(&range) {
-            self.read_in(range.start as u64..range.end as u64)?;
+            self.load_into_page_cache(range.start as u64..range.end as u64)?;
         }
         Ok(bytes)
     }
@@ -174,8 +174,8 @@ impl Mapping {
         }
         let mut state = vec![0; (end - from).div_ceil(page)];
         // SAFETY: the pages are within the mapping, and `state` has one byte for each page.
-        let told = unsafe { libc::mincore(self.base.byte_add(from), end - from, state.as_mut_ptr()) };
-        told == 0 && state.iter().all(|page| page & 1 == 1)
+        let result = unsafe { libc::mincore(self.base.byte_add(from), end - from, state.as_mut_ptr()) };
+        result == 0 && state.iter().all(|page| page & 1 == 1)
     }
 
     fn as_slice(&self) -> &[u8] {
@@ -197,7 +197,7 @@ impl Drop for Mapping {
 }
 
 /// Converts `len` to `usize`, and fails if the file is shorter than `len` bytes.
-fn present(file: &File, len: u64) -> io::Result<usize> {
+fn checked_len(file: &File, len: u64) -> io::Result<usize> {
     if file.metadata()?.len() < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
@@ -242,7 +242,7 @@ impl AsRef<[u8]> for Slice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::disk::tests::folder_on_disk;
+    use crate::os::disk::tests::dir_on_disk;
     use std::io::Write;
 
     #[test]
@@ -271,8 +271,8 @@ mod tests {
 
     #[test]
     fn a_hole_is_not_resident() {
-        let folder = folder_on_disk();
-        let file = tempfile::NamedTempFile::new_in(folder.path()).unwrap();
+        let dir = dir_on_disk();
+        let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
         file.as_file().set_len(1_000_000).unwrap();
         let mapping = Mapping::new(file.reopen().unwrap(), 1_000_000).unwrap();
         assert!(!mapping.is_resident(0..10));
@@ -280,16 +280,16 @@ mod tests {
 
     #[test]
     fn range_is_resident_after_read_in() {
-        let folder = folder_on_disk();
-        let file = tempfile::NamedTempFile::new_in(folder.path()).unwrap();
+        let dir = dir_on_disk();
+        let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
         file.as_file().write_all(&vec![1; 3_000_000]).unwrap();
         file.as_file().sync_all().unwrap();
         rustix::fs::fadvise(file.as_file(), 0, None, rustix::fs::Advice::DontNeed).unwrap();
         let mapping = Mapping::new(file.reopen().unwrap(), 3_000_000).unwrap();
-        mapping.read_in(1_000_000..2_900_000).unwrap();
+        mapping.load_into_page_cache(1_000_000..2_900_000).unwrap();
         assert!(mapping.is_resident(1_000_000..2_900_000));
         file.as_file().set_len(1_500_000).unwrap();
-        assert!(mapping.read_in(1_000_000..2_900_000).is_err(), "the file has been cut");
+        assert!(mapping.load_into_page_cache(1_000_000..2_900_000).is_err(), "the file has been cut");
     }
 
     #[test]

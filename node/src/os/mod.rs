@@ -4,7 +4,7 @@
 pub mod clock;
 pub mod disk;
 pub mod entropy;
-pub mod in_turn;
+pub mod hedge;
 pub mod limits;
 pub mod load;
 pub mod mapping;

@@ -41,14 +41,14 @@ pub fn listen_tcp(address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
 /// # Errors
 /// Fails if the inherited socket is not a TCP listener, or if there is more than one.
 pub fn inherited_tcp() -> io::Result<Option<std::net::TcpListener>> {
-    let mut handed = listenfd::ListenFd::from_env();
-    if handed.len() > 1 {
+    let mut inherited = listenfd::ListenFd::from_env();
+    if inherited.len() > 1 {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("received {} sockets, but expected only one", handed.len()),
+            format!("received {} sockets, but expected only one", inherited.len()),
         ));
     }
-    let Some(listener) = handed.take_tcp_listener(0)? else { return Ok(None) };
+    let Some(listener) = inherited.take_tcp_listener(0)? else { return Ok(None) };
     listener.set_nonblocking(true)?;
     Ok(Some(listener))
 }
@@ -73,7 +73,7 @@ pub fn listen_unix(path: &Path) -> io::Result<tokio::net::UnixListener> {
 /// Returns an address at which other machines can reach this one. This is the source address of the default route or,
 /// on an isolated network, the address of any interface.
 pub fn own_address() -> Option<IpAddr> {
-    routed_address().or_else(|| outer_address(true))
+    routed_address().or_else(|| external_address(true))
 }
 
 /// Returns the source address of the default route, unless it is a loopback or IPv6 link-local address. This only
@@ -102,7 +102,7 @@ pub fn interfaces() -> Vec<IpNet> {
 }
 
 /// Returns an address at which other machines can reach this one. Prefers IPv4 if `by_ipv4` is set, else IPv6.
-pub fn outer_address(by_ipv4: bool) -> Option<IpAddr> {
+pub fn external_address(by_ipv4: bool) -> Option<IpAddr> {
     let is_link_local = |ip: IpAddr| match ip {
         IpAddr::V4(v4) => v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
@@ -121,7 +121,7 @@ pub fn is_local(address: IpAddr) -> bool {
 
 /// Returns the original destination address of a connection. If a firewall redirected the connection here, this is the
 /// address of another machine.
-pub fn destination(stream: &tokio::net::TcpStream) -> Option<IpAddr> {
+pub fn original_destination(stream: &tokio::net::TcpStream) -> Option<IpAddr> {
     let socket = SockRef::from(stream);
     let here = stream.local_addr().ok()?.ip().to_canonical();
     // The kernel records an original destination only for tracked connections that NAT has rewritten. TPROXY does not

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 
 /// The maximum size of one netlink datagram from the kernel, in bytes.
-const ANSWER_MAX: usize = 32 * 1024;
+const RESPONSE_MAX: usize = 32 * 1024;
 
 /// The sizes of `nlmsghdr`, `ifaddrmsg` and `rtattr`, in bytes.
 const HEADER: usize = 16;
@@ -17,23 +17,23 @@ const ATTRIBUTE: usize = 4;
 /// Returns this machine's temporary IPv6 addresses (RFC 8981), which change regularly and are meant only for outgoing
 /// connections. Returns an empty list if the query fails.
 pub fn temporary_addresses() -> Vec<IpAddr> {
-    ask().unwrap_or_default()
+    query_kernel().unwrap_or_default()
 }
 
-fn ask() -> io::Result<Vec<IpAddr>> {
+fn query_kernel() -> io::Result<Vec<IpAddr>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-    send(&socket, &question(), SendFlags::empty())?;
-    let (mut answer, mut found) = (vec![0; ANSWER_MAX], Vec::new());
+    send(&socket, &dump_request(), SendFlags::empty())?;
+    let (mut response, mut found) = (vec![0; RESPONSE_MAX], Vec::new());
     loop {
-        let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
-        if !read(&answer[..length], &mut found) {
+        let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
+        if !read(&response[..length], &mut found) {
             return Ok(found);
         }
     }
 }
 
 /// Builds the request for a dump of all IPv6 addresses.
-fn question() -> [u8; HEADER + ADDRESS_MESSAGE] {
+fn dump_request() -> [u8; HEADER + ADDRESS_MESSAGE] {
     let mut message = [0; HEADER + ADDRESS_MESSAGE];
     message[..4].copy_from_slice(&((HEADER + ADDRESS_MESSAGE) as u32).to_ne_bytes());
     message[4..6].copy_from_slice(&libc::RTM_GETADDR.to_ne_bytes());
@@ -115,10 +115,10 @@ mod tests {
             assert!(found.is_empty(), "{length}");
         }
         for at in 0..whole.len() {
-            let mut bent = whole.clone();
-            bent[at] = 0xff;
-            read(&bent, &mut Vec::new());
+            let mut tampered = whole.clone();
+            tampered[at] = 0xff;
+            read(&tampered, &mut Vec::new());
         }
-        assert!(ask().is_ok(), "this kernel answers");
+        assert!(query_kernel().is_ok(), "this kernel answers");
     }
 }

@@ -36,19 +36,19 @@ pub fn usage() -> Usage {
 ///
 /// # Errors
 /// Fails if the program cannot be started or exceeds the timeout. After a timeout, the program is killed.
-pub fn run(command: &mut Command, patience: Duration) -> io::Result<Output> {
-    const LOOK_EVERY: Duration = Duration::from_millis(5);
+pub fn run(command: &mut Command, timeout: Duration) -> io::Result<Output> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(5);
     // The output is expected to fit in the pipe buffer, so it is not read until the program exits.
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let mut waited = Duration::ZERO;
     while child.try_wait()?.is_none() {
-        if waited >= patience {
+        if waited >= timeout {
             child.kill()?;
             child.wait()?;
             return Err(io::ErrorKind::TimedOut.into());
         }
-        std::thread::sleep(LOOK_EVERY);
-        waited += LOOK_EVERY;
+        std::thread::sleep(POLL_INTERVAL);
+        waited += POLL_INTERVAL;
     }
     child.wait_with_output()
 }

@@ -1,7 +1,7 @@
 //! A TCP stream for hyper that sends memory-mapped data with `sendfile(2)`.
 //!
 //! A response body gives hyper a slice of a [`Mapping`] as an ordinary frame and registers the mapping in the
-//! connection's [`Outbox`]. hyper still handles framing, keep-alive and pipelining. It passes the slice to
+//! connection's [`MappingQueue`]. hyper still handles framing, keep-alive and pipelining. It passes the slice to
 //! `poll_write_vectored` without copying it, so the slice's address identifies the file and the offset. The buffers
 //! before the slice are sent with `sendmsg(MSG_MORE)` and the slice itself with `sendfile`. To hyper, the result looks
 //! like an ordinary short write.
@@ -30,15 +30,15 @@ const PIECE_MAX: usize = 2 * 1024 * 1024;
 /// The minimum slice size for which corking the socket is worth its two extra system calls.
 const CORKED_MIN: usize = 256 * 1024;
 
-/// The maximum number of mappings in an `Outbox`. hyper buffers only a few frames, so older entries are stale.
-const NOTED_MAX: usize = 16;
+/// The maximum number of mappings in an `MappingQueue`. hyper buffers only a few frames, so older entries are stale.
+const MAPPINGS_MAX: usize = 16;
 
 /// Lets a response body tell its connection which mappings the upcoming frames come from. Cloning it is cheap.
 #[derive(Debug, Clone, Default)]
-pub struct Outbox(Arc<Noted>);
+pub struct MappingQueue(Arc<QueuedMappings>);
 
 #[derive(Debug, Default)]
-struct Noted {
+struct QueuedMappings {
     mappings: Mutex<VecDeque<Arc<Mapping>>>,
     /// Whether more data of the same response is ready, so that the kernel can hold back a partial TCP segment.
     more: AtomicBool,
@@ -46,14 +46,14 @@ struct Noted {
     sent: AtomicU64,
 }
 
-impl Outbox {
+impl MappingQueue {
     /// Records that the next frame is a slice of `mapping`.
-    pub fn note(&self, mapping: &Arc<Mapping>) {
+    pub fn register(&self, mapping: &Arc<Mapping>) {
         let mut noted = self.lock();
         if noted.back().is_some_and(|last| Arc::ptr_eq(last, mapping)) {
             return;
         }
-        if noted.len() == NOTED_MAX {
+        if noted.len() == MAPPINGS_MAX {
             noted.pop_front();
         }
         noted.push_back(mapping.clone());
@@ -83,27 +83,27 @@ impl Outbox {
     }
 }
 
-/// A TCP stream that uses `sendfile` for slices of the mappings registered in its `Outbox`.
+/// A TCP stream that uses `sendfile` for slices of the mappings registered in its `MappingQueue`.
 #[derive(Debug)]
 pub struct SendfileStream {
     stream: TcpStream,
-    outbox: Outbox,
+    outbox: MappingQueue,
     is_corked: bool,
-    /// Bytes pushed back by `give_back`, which are read before any new data from the socket.
+    /// Bytes pushed back by `unread`, which are read before any new data from the socket.
     unread: Bytes,
 }
 
 impl SendfileStream {
     pub fn new(stream: TcpStream) -> Self {
-        Self { stream, outbox: Outbox::default(), is_corked: false, unread: Bytes::new() }
+        Self { stream, outbox: MappingQueue::default(), is_corked: false, unread: Bytes::new() }
     }
 
-    pub fn outbox(&self) -> Outbox {
+    pub fn outbox(&self) -> MappingQueue {
         self.outbox.clone()
     }
 
     /// Pushes bytes back onto the stream, so that the next reads return them first.
-    pub fn give_back(&mut self, unread: impl Into<Bytes>) {
+    pub fn unread(&mut self, unread: impl Into<Bytes>) {
         let unread = unread.into();
         // Bytes from an earlier call may still be unread. They belong after the new ones.
         self.unread = if self.unread.is_empty() { unread } else { [unread, self.unread.clone()].concat().into() };
@@ -263,7 +263,7 @@ mod tests {
         let (mut server, mut client) = pair().await;
         let (content, mapping) = mapping(3_000_000);
         let slice = mapping.bytes(5..2_999_000);
-        server.outbox().note(&mapping);
+        server.outbox().register(&mapping);
         let outbox = server.outbox();
         let sender = crate::os::tasks::spawn("test", async move {
             let mut bufs = [IoSlice::new(b"head"), IoSlice::new(&slice), IoSlice::new(b"tail")];
@@ -296,13 +296,13 @@ mod tests {
         let is_corked = |server: &SendfileStream| rustix::net::sockopt::tcp_cork(&server.stream).unwrap();
         for (more, half) in [(true, 0..CORKED_MIN as u64), (false, CORKED_MIN as u64..2 * CORKED_MIN as u64)] {
             outbox.expect_more(more);
-            outbox.note(&mapping);
+            outbox.register(&mapping);
             server.write_all(&mapping.bytes(half)).await.unwrap();
             assert!(is_corked(&server));
             server.flush().await.unwrap();
             assert_eq!(is_corked(&server), more);
         }
-        outbox.note(&mapping);
+        outbox.register(&mapping);
         server.write_all(&mapping.bytes(0..1000)).await.unwrap();
         assert!(!is_corked(&server), "it would not pay");
         server.shutdown().await.unwrap();
@@ -314,7 +314,7 @@ mod tests {
         let (mut server, mut client) = pair().await;
         let (content, noted) = mapping(1000);
         let (other, unnoted) = mapping(500);
-        server.outbox().note(&noted);
+        server.outbox().register(&noted);
         server.write_all(&unnoted.bytes(0..500)).await.unwrap();
         server.write_all(b"plain").await.unwrap();
         server.write_all(&noted.bytes(0..1000)).await.unwrap();
@@ -329,7 +329,7 @@ mod tests {
         let (mut server, mut client) = pair().await;
         let (_, mapping) = mapping(100_000);
         let slice = mapping.bytes(0..100_000);
-        server.outbox().note(&mapping);
+        server.outbox().register(&mapping);
         mapping.file().try_clone().unwrap().set_len(4096).unwrap_or_default();
         let mut sent = 0;
         let error = loop {
@@ -348,10 +348,10 @@ mod tests {
 
     #[test]
     fn outbox_is_bounded_and_drops_sent_mappings() {
-        let outbox = Outbox::default();
-        let mappings: Vec<_> = (0..NOTED_MAX + 3).map(|_| mapping(10).1).collect();
-        mappings.iter().for_each(|m| outbox.note(m));
-        assert_eq!(outbox.lock().len(), NOTED_MAX);
+        let outbox = MappingQueue::default();
+        let mappings: Vec<_> = (0..MAPPINGS_MAX + 3).map(|_| mapping(10).1).collect();
+        mappings.iter().for_each(|m| outbox.register(m));
+        assert_eq!(outbox.lock().len(), MAPPINGS_MAX);
         let slice = mappings[10].bytes(4..5);
         let (found, offset) = outbox.find(slice.as_ptr()).unwrap();
         assert!(Arc::ptr_eq(&found, &mappings[10]) && offset == 4);

@@ -28,14 +28,14 @@ where
 ///
 /// The work is polled inline, which avoids the scheduling delay of a new task. If the caller stops waiting, the rest
 /// runs in a spawned task. In both cases a panic ends only `work`.
-pub async fn see_through(name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+pub async fn run_to_completion(name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
     let work = AssertUnwindSafe(work).catch_unwind().map(drop).boxed().fuse();
-    let mut unfinished = Unfinished { name, work };
+    let mut unfinished = CompletionGuard { name, work };
     poll_fn(|cx| unfinished.work.poll_unpin(cx)).await;
 }
 
-/// Runs `work`, if there is any, as [`see_through`] does, and meanwhile waits for `waiting`. Unfinished work continues as
-/// a task when `waiting` resolves.
+/// Runs `work`, if there is any, as [`run_to_completion`] does, and meanwhile waits for `waiting`. Unfinished work
+/// continues as a task when `waiting` resolves.
 pub async fn alongside<T>(
     name: &'static str,
     work: Option<BoxFuture<'static, ()>>,
@@ -43,7 +43,7 @@ pub async fn alongside<T>(
 ) -> T {
     let working = async {
         if let Some(work) = work {
-            see_through(name, work).await;
+            run_to_completion(name, work).await;
         }
         std::future::pending().await
     };
@@ -54,12 +54,12 @@ pub async fn alongside<T>(
     }
 }
 
-struct Unfinished {
+struct CompletionGuard {
     name: &'static str,
     work: Fuse<BoxFuture<'static, ()>>,
 }
 
-impl Drop for Unfinished {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
         let work = std::mem::replace(&mut self.work, Fuse::terminated());
         // Without a runtime the process is shutting down, so the work is dropped.
@@ -110,7 +110,7 @@ mod tests {
     #[tokio::test]
     async fn work_completes_after_the_caller_is_cancelled() {
         let ((go_on, wait), (done, is_done)) = (oneshot::channel::<()>(), oneshot::channel());
-        let mut work = Box::pin(see_through("test", async {
+        let mut work = Box::pin(run_to_completion("test", async {
             let _ = wait.await;
             let _ = done.send("done");
         }));
@@ -123,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn panic_in_the_work_does_not_reach_the_caller() {
         let (unsent, is_sent) = oneshot::channel::<()>();
-        see_through("test", async {
+        run_to_completion("test", async {
             let _dropped = unsent;
             tokio::task::yield_now().await;
             panic!("this test wants it");

@@ -8,14 +8,14 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode};
 
 use super::plan::is_in_use;
-use super::{Prefetcher, SITE_REMEMBERS};
+use super::{Prefetcher, SITE_FRESHNESS};
 use crate::content::Url;
 use crate::family::{Family, Metadata};
-use crate::repository::{Listed, Outlook, root};
+use crate::repository::{ListedFile, RepositoryView, root};
 use crate::upstream::Request;
 
 /// How many seconds to wait for a repository's mirrors, which may be unknown until its mirror list has been fetched.
-const MIRRORS_MAX: u32 = 30;
+const MIRRORS_WAIT_SECONDS: u32 = 30;
 
 /// Maximum number of releases to try. The newest release may not have any packages yet.
 const RELEASES_MAX: usize = 5;
@@ -31,24 +31,24 @@ impl Prefetcher {
 
     /// Loads the metadata of each configured repository. If clients already use some of its metadata, discovery is
     /// skipped for it.
-    pub(super) async fn meet_configured(&self) {
+    pub(super) async fn load_configured(&self) {
         if !self.wants_configured() {
             return;
         }
         let fetcher = &self.0.fetcher;
         for name in fetcher.handles().options.repos.names() {
-            for _ in 0..MIRRORS_MAX {
+            for _ in 0..MIRRORS_WAIT_SECONDS {
                 if !fetcher.handles().options.repos.mirrors(name).is_empty() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            let Ok(base) = fetcher.handles().options.repos.named(name, "/") else { continue };
-            let (now, outlooks) = (self.0.clock.now(), fetcher.handles().options.generations.outlooks());
-            let is_below = |outlook: &&Outlook| outlook.url.as_str().starts_with(base.key.as_str());
-            let used: Vec<_> = outlooks.iter().filter(is_below).filter(|outlook| is_in_use(outlook, now)).collect();
-            for outlook in &used {
-                self.take_in(&outlook.url).await;
+            let Ok(base) = fetcher.handles().options.repos.resolve_path(name, "/") else { continue };
+            let (now, views) = (self.0.clock.now(), fetcher.handles().options.generations.views());
+            let is_below = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
+            let used: Vec<_> = views.iter().filter(is_below).filter(|view| is_in_use(view, now)).collect();
+            for view in &used {
+                self.adopt_root(&view.url).await;
             }
             if used.is_empty() {
                 self.discover(name).await;
@@ -67,12 +67,12 @@ impl Prefetcher {
             }
         }
         for tree in [".treeinfo", "treeinfo"] {
-            if self.meet(name, tree).await {
+            if self.load_root_at(name, tree).await {
                 break;
             }
         }
         for family in families().filter(|_| !is_repository) {
-            for row in family.usual_places() {
+            for row in family.usual_layouts() {
                 self.has_any(name, family, row).await;
             }
         }
@@ -81,16 +81,16 @@ impl Prefetcher {
     /// Loads the first top-level metadata file in `row` that exists, and returns whether there was one.
     async fn has_any(&self, name: &str, family: &dyn Metadata, row: &[&str]) -> bool {
         for place in row {
-            let place = place.replace("ARCH", family.machine(ARCH));
+            let place = place.replace("ARCH", family.arch_name(ARCH));
             let paths = match place.split_once('*') {
                 None => vec![place],
-                Some((folder, rest)) => {
-                    let releases = self.releases(name, family, folder).await;
-                    releases.iter().map(|release| format!("{folder}{release}{rest}")).collect()
+                Some((dir, rest)) => {
+                    let releases = self.releases(name, family, dir).await;
+                    releases.iter().map(|release| format!("{dir}{release}{rest}")).collect()
                 }
             };
             for path in paths {
-                if self.meet(name, &path).await {
+                if self.load_root_at(name, &path).await {
                     return true;
                 }
             }
@@ -98,52 +98,54 @@ impl Prefetcher {
         false
     }
 
-    /// Returns the releases under `folder`, newest first. They are guessed if the mirror has no directory listing.
-    async fn releases(&self, name: &str, family: &dyn Metadata, folder: &str) -> Vec<String> {
-        let Some(mut folders) = self.folders(name, folder).await else {
-            return family.likely_releases(folder, self.0.clock.now());
+    /// Returns the releases under `dir`, newest first. They are guessed if the mirror has no directory listing.
+    async fn releases(&self, name: &str, family: &dyn Metadata, dir: &str) -> Vec<String> {
+        let Some(mut dirs) = self.dirs(name, dir).await else {
+            return family.likely_releases(dir, self.0.clock.now());
         };
-        folders.retain(|folder| family.is_release(folder));
-        folders.sort_by(|a, b| family.order(b, a));
-        folders.truncate(RELEASES_MAX);
-        folders
+        dirs.retain(|dir| family.is_release(dir));
+        dirs.sort_by(|a, b| family.compare_versions(b, a));
+        dirs.truncate(RELEASES_MAX);
+        dirs
     }
 
-    /// Returns the subdirectories of `folder`, if the first mirror serves a directory listing for it.
-    async fn folders(&self, name: &str, folder: &str) -> Option<Vec<String>> {
-        let named = self.0.fetcher.handles().options.repos.named(name, &format!("/{folder}")).ok()?;
-        let (url, fields) = (named.sources.into_iter().next()?, HeaderMap::new());
-        let request = Request::new(Method::GET, url, fields);
-        let mut answer = self.0.fetcher.handles().upstreams.fetch(request).await.ok()?;
-        let (page, end) = answer.body.read(PAGE_MAX).await;
+    /// Returns the subdirectories of `dir`, if the first mirror serves a directory listing for it.
+    async fn dirs(&self, name: &str, dir: &str) -> Option<Vec<String>> {
+        let named = self.0.fetcher.handles().options.repos.resolve_path(name, &format!("/{dir}")).ok()?;
+        let (url, headers) = (named.sources.into_iter().next()?, HeaderMap::new());
+        let request = Request::new(Method::GET, url, headers);
+        let mut response = self.0.fetcher.handles().upstreams.fetch(request).await.ok()?;
+        let (page, end) = response.body.read(PAGE_MAX).await;
         end.ok()?;
-        let folders = folders_in(&String::from_utf8_lossy(&page));
-        Some(folders).filter(|folders| answer.status == StatusCode::OK && !folders.is_empty())
+        let dirs = dirs_in(&String::from_utf8_lossy(&page));
+        Some(dirs).filter(|dirs| response.status == StatusCode::OK && !dirs.is_empty())
     }
 
     /// Loads the top-level metadata at `path` if it exists, and returns whether it does.
-    async fn meet(&self, name: &str, path: &str) -> bool {
-        let Ok(root) = self.0.fetcher.handles().options.repos.named(name, &format!("/{path}")) else { return false };
-        if let Err(fault) = self.0.snapshots.refresh(&root.key, SITE_REMEMBERS, &self.0.pace).await {
+    async fn load_root_at(&self, name: &str, path: &str) -> bool {
+        let Ok(root) = self.0.fetcher.handles().options.repos.resolve_path(name, &format!("/{path}")) else {
+            return false;
+        };
+        if let Err(fault) = self.0.snapshots.refresh(&root.key, SITE_FRESHNESS, &self.0.throttle).await {
             tracing::info!(url = %root.key, %fault, "cannot determine whether this file belongs to a configured repository");
         }
         let is_there = self.0.fetcher.handles().options.generations.knows(&root.key);
         if is_there {
-            self.take_in(&root.key).await;
+            self.adopt_root(&root.key).await;
         }
         is_there
     }
 
     /// Marks top-level metadata as in use and loads its package indexes.
-    async fn take_in(&self, root: &Url) {
-        self.0.fetcher.handles().options.generations.note_asked(root, self.0.clock.now());
-        self.begin(root).await;
+    async fn adopt_root(&self, root: &Url) {
+        self.0.fetcher.handles().options.generations.record_request(root, self.0.clock.now());
+        self.fetch_initial_indexes(root).await;
     }
 
     /// Downloads an initial set of package indexes for `root`, unless one of its indexes has already been parsed.
-    pub(super) async fn begin(&self, root: &Url) {
-        for list in to_begin_with(root, self.0.fetcher.handles().options.generations.unread(root), ARCH) {
-            if let Err(fault) = self.0.snapshots.refresh_list(&list, &self.0.pace).await {
+    pub(super) async fn fetch_initial_indexes(&self, root: &Url) {
+        for list in initial_indexes(root, self.0.fetcher.handles().options.generations.unread(root), ARCH) {
+            if let Err(fault) = self.0.snapshots.refresh_index(&list, &self.0.throttle).await {
                 tracing::info!(url = %list.url, %fault, "cannot prefetch a package index");
             }
         }
@@ -151,30 +153,30 @@ impl Prefetcher {
 }
 
 /// Extracts the subdirectory names from the links in an HTML directory listing.
-fn folders_in(page: &str) -> Vec<String> {
+fn dirs_in(page: &str) -> Vec<String> {
     let target = |rest: &str| {
         let (quote, rest) = match rest.chars().next()? {
             quote @ ('"' | '\'') => (quote, &rest[1..]),
             _ => ('>', rest),
         };
-        let folder = rest.split([quote, ' ']).next()?.strip_suffix('/')?;
-        Some(folder.rsplit('/').next()?.to_owned()).filter(|name| !name.is_empty() && !name.starts_with('.'))
+        let dir = rest.split([quote, ' ']).next()?.strip_suffix('/')?;
+        Some(dir.rsplit('/').next()?.to_owned()).filter(|name| !name.is_empty() && !name.starts_with('.'))
     };
     page.split("href=").skip(1).filter_map(target).collect()
 }
 
 /// Selects the package indexes that a machine with the CPU architecture `arch` would use, each in its smallest
 /// compression format.
-fn to_begin_with(root: &Url, lists: Vec<Listed>, arch: &'static str) -> Vec<Listed> {
-    let Some(metadata) = root::place(root).and_then(|place| place.kind.metadata()) else { return Vec::new() };
-    let mut shortest: BTreeMap<String, Listed> = BTreeMap::new();
+fn initial_indexes(root: &Url, lists: Vec<ListedFile>, arch: &'static str) -> Vec<ListedFile> {
+    let Some(metadata) = root::locate(root).and_then(|place| place.kind.metadata()) else { return Vec::new() };
+    let mut shortest: BTreeMap<String, ListedFile> = BTreeMap::new();
     for list in lists {
-        let Some((folder, _)) = list.url.as_str().rsplit_once('/') else { continue };
-        let bytes = |list: &Listed| list.promise.size.unwrap_or(u64::MAX);
-        if metadata.is_read_by(metadata.machine(arch), list.url.path())
-            && shortest.get(folder).is_none_or(|known| bytes(&list) < bytes(known))
+        let Some((dir, _)) = list.url.as_str().rsplit_once('/') else { continue };
+        let bytes = |list: &ListedFile| list.checksum.size.unwrap_or(u64::MAX);
+        if metadata.is_read_by(metadata.arch_name(arch), list.url.path())
+            && shortest.get(dir).is_none_or(|known| bytes(&list) < bytes(known))
         {
-            shortest.insert(folder.to_owned(), list);
+            shortest.insert(dir.to_owned(), list);
         }
     }
     shortest.into_values().collect()
@@ -185,13 +187,13 @@ mod tests {
     use super::*;
     use crate::content::{Algorithm, Digest};
     use crate::os::clock::Timestamp;
-    use crate::repository::Promise;
+    use crate::repository::ExpectedChecksum;
 
     #[test]
     fn directory_listing_yields_subdirectory_names() {
         let page = "<a href=\"../\">..</a> <a href='43/'>43/</a> <A HREF=\"x\"><a class=b href=\"/pub/fedora/44/\" id=c>\n<a href=?C=N;O=D>\
                     <a href=42/>42</a> <a href=\"README\"> <a href=\"";
-        assert_eq!(folders_in(page), ["43", "44", "42"]);
+        assert_eq!(dirs_in(page), ["43", "44", "42"]);
     }
 
     #[test]
@@ -206,11 +208,14 @@ mod tests {
     fn smallest_index_per_component_is_chosen_for_the_architecture() {
         let chosen = |root: &str, lists: &[(&str, u64)]| {
             let root = Url::parse(&format!("http://example.org/{root}")).unwrap();
-            let listed = |(path, size): &(&str, u64)| Listed {
+            let listed = |(path, size): &(&str, u64)| ListedFile {
                 url: Url::parse(&format!("http://example.org/{path}")).unwrap(),
-                promise: Promise { digest: Digest::new(Algorithm::Sha256, &[1; 32]).unwrap(), size: Some(*size) },
+                checksum: ExpectedChecksum {
+                    digest: Digest::new(Algorithm::Sha256, &[1; 32]).unwrap(),
+                    size: Some(*size),
+                },
             };
-            let chosen = to_begin_with(&root, lists.iter().map(listed).collect(), "x86_64");
+            let chosen = initial_indexes(&root, lists.iter().map(listed).collect(), "x86_64");
             chosen.into_iter().map(|list| list.url.path().to_owned()).collect::<Vec<_>>()
         };
         let debian = [

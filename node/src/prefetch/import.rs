@@ -12,8 +12,8 @@ use crate::content::Url;
 use crate::fault::Cause;
 use crate::fetch::Fetcher;
 use crate::os::tasks;
-use crate::repository::{Outlook, Promise};
-use crate::telemetry::status::Import;
+use crate::repository::{ExpectedChecksum, RepositoryView};
+use crate::telemetry::status::ImportProgress;
 
 use super::plan;
 
@@ -28,7 +28,7 @@ const REFUSED_MAX: usize = 20;
 
 /// A shared handle to the progress of the most recent import.
 #[derive(Clone, Default)]
-pub struct Importing(Arc<Mutex<Option<Import>>>);
+pub struct ImportHandle(Arc<Mutex<Option<ImportProgress>>>);
 
 /// A file on disk that may be a package.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,39 +37,39 @@ struct Candidate {
     size: u64,
 }
 
-impl Importing {
+impl ImportHandle {
     /// Starts an import unless one is already running, and returns the progress of the active import.
-    pub fn begin(&self, fetcher: &Fetcher, folder: PathBuf) -> Import {
+    pub fn begin(&self, fetcher: &Fetcher, dir: PathBuf) -> ImportProgress {
         let mut state = self.state();
-        if let Some(under_way) = state.as_ref().filter(|import| !import.finished) {
-            return under_way.clone();
+        if let Some(in_progress) = state.as_ref().filter(|import| !import.finished) {
+            return in_progress.clone();
         }
-        *state = Some(Import::default());
-        tasks::spawn("import", self.clone().work(fetcher.clone(), folder));
-        Import::default()
+        *state = Some(ImportProgress::default());
+        tasks::spawn("import", self.clone().work(fetcher.clone(), dir));
+        ImportProgress::default()
     }
 
     /// Returns the progress of the most recent import, or `None` if there has been none.
-    pub fn so_far(&self) -> Option<Import> {
+    pub fn progress(&self) -> Option<ImportProgress> {
         self.state().clone()
     }
 
-    async fn work(self, fetcher: Fetcher, folder: PathBuf) {
-        if let Err(error) = self.import(&fetcher, folder).await {
+    async fn work(self, fetcher: Fetcher, dir: PathBuf) {
+        if let Err(error) = self.import(&fetcher, dir).await {
             self.note(|import| import.error = Some(error));
         }
         self.note(|import| import.finished = true);
     }
 
-    async fn import(&self, fetcher: &Fetcher, folder: PathBuf) -> Result<(), String> {
-        if !folder.is_absolute() {
-            return Err(format!("{} is not an absolute path", folder.display()));
+    async fn import(&self, fetcher: &Fetcher, dir: PathBuf) -> Result<(), String> {
+        if !dir.is_absolute() {
+            return Err(format!("{} is not an absolute path", dir.display()));
         }
-        let outlooks = fetcher.handles().options.generations.outlooks();
+        let views = fetcher.handles().options.generations.views();
         let looked = tasks::blocking("look for packages", move || {
-            let files = files_below(&folder)?;
+            let files = files_under(&dir)?;
             let count = files.values().map(Vec::len).sum::<usize>();
-            Ok::<_, String>((count, meant(&outlooks, files)))
+            Ok::<_, String>((count, match_packages(&views, files)))
         });
         let (total, found) = looked.await.map_err(|panic| panic.to_string())??;
         let matched: u64 = found.len() as u64;
@@ -79,7 +79,7 @@ impl Importing {
             import.files = import.unknown;
         });
         for (candidate, targets) in found {
-            let outcome = take(fetcher, &candidate, &targets).await;
+            let outcome = import_file(fetcher, &candidate, &targets).await;
             self.note(|import| {
                 import.files += 1;
                 match outcome {
@@ -100,30 +100,30 @@ impl Importing {
         Ok(())
     }
 
-    fn note(&self, change: impl FnOnce(&mut Import)) {
+    fn note(&self, change: impl FnOnce(&mut ImportProgress)) {
         change(self.state().get_or_insert_default());
     }
 
-    fn state(&self) -> MutexGuard<'_, Option<Import>> {
+    fn state(&self) -> MutexGuard<'_, Option<ImportProgress>> {
         self.0.lock()
     }
 }
 
 /// The URLs and checksums that a local file might match. Repositories can have different files with the same name.
-type Targets = Vec<(Url, Promise)>;
+type Targets = Vec<(Url, ExpectedChecksum)>;
 
 /// Caches a file under the first URL whose digest it matches. Returns `false` if it was already cached.
-async fn take(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Result<bool, String> {
+async fn import_file(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Result<bool, String> {
     let mut refusal = "no repository in use lists this file with this size".to_owned();
-    for (url, promise) in targets.iter().filter(|(_, promise)| promise.size == Some(candidate.size)) {
-        let (key, classified) = fetcher.handles().options.meant(url, Some(promise));
+    for (url, checksum) in targets.iter().filter(|(_, checksum)| checksum.size == Some(candidate.size)) {
+        let (key, classified) = fetcher.handles().options.resolve_url(url, Some(checksum));
         if fetcher.handles().find(&key, &classified).await.is_some() {
             return Ok(false);
         }
         let path = candidate.path.clone();
         let opened = tasks::blocking("open a file", move || File::open(path)).await;
         let file = opened.map_err(|panic| panic.to_string())?.map_err(|error| error.to_string())?;
-        match fetcher.import(url, promise, file).await {
+        match fetcher.import(url, checksum, file).await {
             Ok(()) => return Ok(true),
             Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => {
                 refusal = format!("the file does not match the expected checksum of {url}");
@@ -135,23 +135,23 @@ async fn take(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Re
 }
 
 /// Finds all files under a directory and groups them by name. Symbolic links are not followed. This function blocks.
-fn files_below(folder: &Path) -> Result<HashMap<String, Vec<Candidate>>, String> {
+fn files_under(dir: &Path) -> Result<HashMap<String, Vec<Candidate>>, String> {
     let mut files: HashMap<String, Vec<Candidate>> = HashMap::new();
-    let mut folders = vec![(folder.to_owned(), 0)];
+    let mut dirs = vec![(dir.to_owned(), 0)];
     let mut count = 0;
-    while let Some((folder, depth)) = folders.pop() {
-        let entries = match fs::read_dir(&folder) {
+    while let Some((dir, depth)) = dirs.pop() {
+        let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
             Err(error) if depth == 0 => {
                 let hint = "the node runs as a separate user, which needs read access";
-                return Err(format!("cannot read {}: {error}; {hint}", folder.display()));
+                return Err(format!("cannot read {}: {error}; {hint}", dir.display()));
             }
             Err(_) => continue,
         };
         for entry in entries.flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
             if metadata.is_dir() && depth < DEPTH_MAX {
-                folders.push((entry.path(), depth + 1));
+                dirs.push((entry.path(), depth + 1));
             } else if metadata.is_file() && count < FILES_MAX {
                 count += 1;
                 let name = entry.file_name().to_string_lossy().into_owned();
@@ -163,24 +163,24 @@ fn files_below(folder: &Path) -> Result<HashMap<String, Vec<Candidate>>, String>
 }
 
 /// Matches local files by name against the known packages, in a single pass over all package indexes.
-fn meant(outlooks: &[Outlook], files: HashMap<String, Vec<Candidate>>) -> BTreeMap<Candidate, Targets> {
+fn match_packages(views: &[RepositoryView], files: HashMap<String, Vec<Candidate>>) -> BTreeMap<Candidate, Targets> {
     let mut found: BTreeMap<Candidate, Targets> = BTreeMap::new();
-    for outlook in outlooks {
-        for list in &outlook.lists {
+    for view in views {
+        for list in &view.lists {
             for index in 0..list.len() {
-                let Some(brief) = list.brief(index) else { continue };
+                let Some(brief) = list.summary(index) else { continue };
                 let base_name = brief.path.rsplit('/').next().unwrap_or_default();
                 let in_cache = || list.metadata().name_in_cache(&list.package(index)?);
                 let candidates = files.get(base_name).or_else(|| files.get(&in_cache()?));
-                let Some((candidates, (wanted, promise))) = candidates.and_then(|candidates| {
-                    let (_, wanted) = plan::file(outlook, list, index, plan::Why::Listed)?;
-                    let promise = wanted.promise.clone()?;
-                    Some((candidates, (wanted, promise)))
+                let Some((candidates, (wanted, checksum))) = candidates.and_then(|candidates| {
+                    let (_, wanted) = plan::file(view, list, index, plan::PlanReason::Listed)?;
+                    let checksum = wanted.checksum.clone()?;
+                    Some((candidates, (wanted, checksum)))
                 }) else {
                     continue;
                 };
                 for candidate in candidates {
-                    found.entry(candidate.clone()).or_default().push((wanted.url.clone(), promise.clone()));
+                    found.entry(candidate.clone()).or_default().push((wanted.url.clone(), checksum.clone()));
                 }
             }
         }

@@ -18,20 +18,20 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-pub use import::Importing;
-use plan::{Wanted, Why, Wishes};
+pub use import::ImportHandle;
+use plan::{PlanOptions, PlanReason, PlannedFile};
 
 use crate::cluster::site::Site;
 use crate::config;
 use crate::content::Url;
-use crate::fetch::{Fetcher, Pace};
+use crate::fetch::{Fetcher, PrefetchThrottle};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{entropy, tasks};
 use crate::snapshots::Snapshots;
 use crate::telemetry::status;
 
 /// The demand at which a package counts as popular. Demand is a request count in which older requests weigh less.
-const POPULAR_FROM: f64 = 1.5;
+const POPULAR_DEMAND_MIN: f64 = 1.5;
 
 /// Maximum number of popular packages that are kept up to date.
 const POPULAR_MAX: usize = 2000;
@@ -40,17 +40,17 @@ const POPULAR_MAX: usize = 2000;
 const GRACE: Duration = Duration::from_secs(60);
 
 /// How often to check whether the coordinator has downloaded a file.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for further metadata before planning, because many package indexes often follow the top-level
 /// metadata.
-const GATHER: Duration = Duration::from_millis(500);
+const PLANNING_DELAY: Duration = Duration::from_millis(500);
 
 /// How long the site reuses upstream's response about metadata before the prefetcher revalidates it.
-const SITE_REMEMBERS: Duration = Duration::from_secs(600);
+const SITE_FRESHNESS: Duration = Duration::from_secs(600);
 
 /// The maximum size of a prefetch plan, as a percentage of the cache size.
-const OF_CACHE: u64 = 25;
+const CACHE_PERCENT_MAX: u64 = 25;
 
 /// A handle to the background task that downloads packages ahead of demand. It is cheap to clone.
 #[derive(Clone)]
@@ -62,7 +62,7 @@ struct Inner {
     fetcher: Fetcher,
     site: Site,
     clock: Clock,
-    pace: Arc<Pace>,
+    throttle: Arc<PrefetchThrottle>,
     state: Mutex<State>,
     /// Wakes the prefetcher when a round is requested manually.
     call: Notify,
@@ -70,10 +70,10 @@ struct Inner {
 
 #[derive(Default)]
 struct State {
-    doing: Doing,
+    activity: Activity,
     items: Vec<Item>,
     missing: Vec<String>,
-    is_cut: bool,
+    is_truncated: bool,
     rounds: u64,
     /// Whether a round has been requested manually and has not started yet.
     called: bool,
@@ -82,11 +82,11 @@ struct State {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Doing {
+enum Activity {
     #[default]
-    Nothing,
+    Idle,
     /// Checking upstream for new metadata.
-    Looking,
+    Checking,
     Planning,
     Fetching,
     /// Waiting for the prefetch window to open.
@@ -95,7 +95,7 @@ enum Doing {
 
 /// A planned download and its progress.
 struct Item {
-    wanted: Wanted,
+    wanted: PlannedFile,
     phase: Phase,
     /// When the file first appeared in a plan.
     since: Timestamp,
@@ -111,14 +111,14 @@ enum Phase {
 
 impl Prefetcher {
     pub fn new(config: config::Prefetcher, snapshots: Snapshots, site: Site, clock: Clock) -> Self {
-        let pace = Arc::new(Pace::new(config.rate_limit));
+        let throttle = Arc::new(PrefetchThrottle::new(config.rate_limit));
         let (fetcher, state, call) = (snapshots.fetcher.clone(), Mutex::default(), Notify::new());
-        Self(Arc::new(Inner { config, snapshots, fetcher, site, clock, pace, state, call }))
+        Self(Arc::new(Inner { config, snapshots, fetcher, site, clock, throttle, state, call }))
     }
 
     /// Runs the prefetcher until the node stops. If prefetching is disabled, only manually requested rounds run.
     pub async fn run(self) {
-        let mut news = self.0.fetcher.handles().options.generations.changes();
+        let mut changes = self.0.fetcher.handles().options.generations.changes();
         let stagger = u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default());
         // Check metadata at startup, to finish what a previous run left undone and to prepare for the first client.
         let mut looks = self.wants_configured();
@@ -131,12 +131,12 @@ impl Prefetcher {
             if self.state().called {
                 continue;
             }
-            let until_look = schedule::until_look(self.0.config.interval, self.0.clock.now().0, stagger);
-            news.mark_unchanged();
+            let until_look = schedule::until_next_check(self.0.config.interval, self.0.clock.now().0, stagger);
+            changes.mark_unchanged();
             tokio::select! {
                 () = tokio::time::sleep(until_look), if self.0.config.enabled => looks = true,
-                Ok(()) = news.changed(), if self.0.config.enabled => {
-                    tokio::time::sleep(GATHER).await;
+                Ok(()) = changes.changed(), if self.0.config.enabled => {
+                    tokio::time::sleep(PLANNING_DELAY).await;
                     looks = false;
                 }
                 () = self.0.call.notified() => {}
@@ -146,13 +146,13 @@ impl Prefetcher {
 
     /// Requests an immediate round, regardless of the prefetch window. Returns the value that the round counter will
     /// have once that round has finished.
-    pub fn call(&self) -> u64 {
+    pub fn trigger(&self) -> u64 {
         let mut state = self.state();
         state.called = true;
         // This also releases a round that is waiting for the prefetch window.
         state.is_urgent = true;
         self.0.call.notify_one();
-        state.rounds + 1 + u64::from(state.doing != Doing::Nothing)
+        state.rounds + 1 + u64::from(state.activity != Activity::Idle)
     }
 
     /// Returns the prefetcher's current activity and progress.
@@ -168,7 +168,7 @@ impl Prefetcher {
         let still = |current: &status::Download| u64::saturating_sub(bytes_wanted, bytes_present + current.bytes);
         status::Prefetcher {
             enabled: self.0.config.enabled,
-            doing: self.in_words(state.doing),
+            doing: self.describe(state.activity),
             wanted: state.items.len() as u64,
             present: present().count() as u64,
             bytes_wanted,
@@ -177,7 +177,7 @@ impl Prefetcher {
             seconds_left: current.as_ref().filter(|it| it.rate > 0).map(|current| still(current) / current.rate),
             current,
             missing: state.missing.clone(),
-            is_cut: state.is_cut,
+            is_cut: state.is_truncated,
             rounds: state.rounds,
         }
     }
@@ -189,10 +189,10 @@ impl Prefetcher {
             version: item.wanted.version.clone(),
             bytes: item.wanted.size,
             url: item.wanted.url.to_string(),
-            why: match item.wanted.why {
-                Why::Popular(_) => "popular",
-                Why::Listed => "listed",
-                Why::Needed => "needed",
+            why: match item.wanted.reason {
+                PlanReason::Popular(_) => "popular",
+                PlanReason::Listed => "listed",
+                PlanReason::Dependency => "needed",
             }
             .into(),
             state: match item.phase {
@@ -210,15 +210,15 @@ impl Prefetcher {
         self.state().items.iter().map(prefetch).collect()
     }
 
-    fn in_words(&self, doing: Doing) -> String {
+    fn describe(&self, doing: Activity) -> String {
         let until_open = || self.until_open(self.0.clock.wall()).as_secs().div_ceil(60);
         match doing {
-            Doing::Nothing if self.0.config.enabled => "idle".into(),
-            Doing::Nothing => "off".into(),
-            Doing::Looking => "looking for new metadata".into(),
-            Doing::Planning => "planning".into(),
-            Doing::Fetching => "fetching".into(),
-            Doing::Waiting => format!("waiting {} min for the prefetch window", until_open()),
+            Activity::Idle if self.0.config.enabled => "idle".into(),
+            Activity::Idle => "off".into(),
+            Activity::Checking => "looking for new metadata".into(),
+            Activity::Planning => "planning".into(),
+            Activity::Fetching => "fetching".into(),
+            Activity::Waiting => format!("waiting {} min for the prefetch window", until_open()),
         }
     }
 
@@ -228,73 +228,69 @@ impl Prefetcher {
 
     /// Waits until the prefetch window is open, unless the round was requested manually. Downloads are paused during
     /// the wait.
-    async fn window(&self) {
+    async fn wait_for_window(&self) {
         loop {
             let until_open = self.until_open(self.0.clock.wall());
             if until_open.is_zero() || self.state().is_urgent {
-                self.0.pace.open(true);
+                self.0.throttle.open(true);
                 return;
             }
-            self.0.pace.open(false);
-            let doing = std::mem::replace(&mut self.state().doing, Doing::Waiting);
+            self.0.throttle.open(false);
+            let doing = std::mem::replace(&mut self.state().activity, Activity::Waiting);
             tokio::select! {
                 // Check again at least once a minute, in case the system clock is changed.
                 () = tokio::time::sleep(until_open.min(Duration::from_secs(60))) => {}
                 () = self.0.call.notified() => {}
             }
-            self.state().doing = doing;
+            self.state().activity = doing;
         }
     }
 
     /// Runs one round: checks for new metadata if `looks` is set, makes a plan, and downloads the planned files.
     async fn round(&self, looks: bool, is_urgent: bool) {
         self.state().is_urgent = is_urgent;
-        self.window().await;
+        self.wait_for_window().await;
         if looks {
-            self.look().await;
+            self.check_metadata().await;
         }
         loop {
-            let mut news = self.0.fetcher.handles().options.generations.changes();
+            let mut changes = self.0.fetcher.handles().options.generations.changes();
             self.plan().await;
             // Keep checking the window while downloading, so that downloads pause when it closes.
             let closes = async {
                 loop {
-                    self.window().await;
+                    self.wait_for_window().await;
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             };
             tokio::select! {
                 () = self.fetch(is_urgent) => break,
                 // New metadata requires a new plan. The current download continues, and the new plan joins it.
-                Ok(()) = news.changed() => tokio::time::sleep(GATHER).await,
+                Ok(()) = changes.changed() => tokio::time::sleep(PLANNING_DELAY).await,
                 () = closes => {}
             }
         }
         let mut state = self.state();
-        (state.doing, state.is_urgent) = (Doing::Nothing, false);
+        (state.activity, state.is_urgent) = (Activity::Idle, false);
         state.rounds += 1;
     }
 
     /// Revalidates the metadata of the repositories in use and downloads any missing package indexes.
-    async fn look(&self) {
-        self.state().doing = Doing::Looking;
-        self.meet_configured().await;
-        let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(SITE_REMEMBERS));
+    async fn check_metadata(&self) {
+        self.state().activity = Activity::Checking;
+        self.load_configured().await;
+        let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(SITE_FRESHNESS));
         let (snapshots, fetcher) = (&self.0.snapshots, &self.0.fetcher);
-        for outlook in
-            fetcher.handles().options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now))
-        {
-            if let Err(fault) = snapshots.refresh(&outlook.url, age, &self.0.pace).await {
-                tracing::info!(url = %outlook.url, %fault, "the prefetcher cannot check for new metadata");
+        for view in fetcher.handles().options.generations.views().iter().filter(|view| plan::is_in_use(view, now)) {
+            if let Err(fault) = snapshots.refresh(&view.url, age, &self.0.throttle).await {
+                tracing::info!(url = %view.url, %fault, "the prefetcher cannot check for new metadata");
             }
         }
-        for outlook in
-            fetcher.handles().options.generations.outlooks().iter().filter(|outlook| plan::is_in_use(outlook, now))
-        {
+        for view in fetcher.handles().options.generations.views().iter().filter(|view| plan::is_in_use(view, now)) {
             // Clients that already have the package indexes never request them from a new node, so fetch them here.
-            self.begin(&outlook.url).await;
-            for list in &outlook.lacking {
-                if let Err(fault) = snapshots.refresh_list(list, &self.0.pace).await {
+            self.fetch_initial_indexes(&view.url).await;
+            for list in &view.missing {
+                if let Err(fault) = snapshots.refresh_index(list, &self.0.throttle).await {
                     tracing::info!(url = %list.url, %fault, "the prefetcher cannot get a package index");
                 }
             }
@@ -302,18 +298,17 @@ impl Prefetcher {
     }
 
     async fn plan(&self) {
-        self.state().doing = Doing::Planning;
+        self.state().activity = Activity::Planning;
         let now = self.0.clock.now();
         let popular: Vec<(String, f64)> = match self.0.config.popular {
             true => self.0.site.popular(POPULAR_MAX).into_iter().map(|it| (it.name, it.demand)).collect(),
             false => Vec::new(),
         };
-        let popular: Vec<_> = popular.into_iter().filter(|(_, demand)| *demand >= POPULAR_FROM).collect();
-        let (outlooks, listed) =
-            (self.0.fetcher.handles().options.generations.outlooks(), self.0.config.prepopulate.clone());
-        let bytes_max = self.0.fetcher.handles().store.usage().limit_bytes / 100 * OF_CACHE;
+        let popular: Vec<_> = popular.into_iter().filter(|(_, demand)| *demand >= POPULAR_DEMAND_MIN).collect();
+        let (views, listed) = (self.0.fetcher.handles().options.generations.views(), self.0.config.prepopulate.clone());
+        let bytes_max = self.0.fetcher.handles().store.usage().limit_bytes / 100 * CACHE_PERCENT_MAX;
         let made = tasks::blocking("plan", move || {
-            plan::plan(&outlooks, Wishes { popular: &popular, listed: &listed, bytes_max }, now)
+            plan::plan(&views, PlanOptions { popular: &popular, listed: &listed, bytes_max }, now)
         });
         let Ok(made) =
             made.await.inspect_err(|error| tracing::error!(%error, "the prefetcher cannot plan its downloads"))
@@ -324,18 +319,18 @@ impl Prefetcher {
             self.state().items.iter().map(|item| (item.wanted.url.clone(), item.since)).collect();
         let mut items = Vec::with_capacity(made.wanted.len());
         for wanted in made.wanted {
-            let is_present = self.0.fetcher.is_in_site(&wanted.url, wanted.promise.as_ref()).await;
+            let is_present = self.0.fetcher.is_cached_in_site(&wanted.url, wanted.checksum.as_ref()).await;
             let phase = if is_present { Phase::Present } else { Phase::Waiting };
             items.push(Item { since: since.get(&wanted.url).copied().unwrap_or(now), wanted, phase });
         }
         let mut state = self.state();
-        (state.items, state.missing, state.is_cut) = (items, made.missing, made.is_cut);
+        (state.items, state.missing, state.is_truncated) = (items, made.missing, made.is_truncated);
     }
 
     /// Downloads the planned files: first those that this node coordinates, then those that other nodes have not
     /// fetched.
     async fn fetch(&self, is_urgent: bool) {
-        self.state().doing = Doing::Fetching;
+        self.state().activity = Activity::Fetching;
         for is_own in [true, false] {
             for index in 0.. {
                 let (wanted, since) = match self.state().items.get(index) {
@@ -344,17 +339,17 @@ impl Prefetcher {
                     None => break,
                 };
                 let fetcher = &self.0.fetcher;
-                if is_own && !is_urgent && !self.is_home_of(&wanted) {
+                if is_own && !is_urgent && !self.is_coordinator_for(&wanted) {
                     continue;
                 }
-                if !is_own && !is_urgent && self.comes_elsewhere(&wanted, since).await {
+                if !is_own && !is_urgent && self.wait_for_peer_download(&wanted, since).await {
                     self.set_phase(index, Phase::Present);
                     continue;
                 }
                 self.set_phase(index, Phase::Fetching);
-                let fetched = match fetcher.is_in_site(&wanted.url, wanted.promise.as_ref()).await {
+                let fetched = match fetcher.is_cached_in_site(&wanted.url, wanted.checksum.as_ref()).await {
                     true => Ok(()),
-                    false => fetcher.bring(&wanted.url, wanted.promise.as_ref(), &self.0.pace).await,
+                    false => fetcher.prefetch(&wanted.url, wanted.checksum.as_ref(), &self.0.throttle).await,
                 };
                 self.set_phase(index, match fetched {
                     Ok(()) => Phase::Present,
@@ -368,21 +363,21 @@ impl Prefetcher {
     }
 
     /// Returns whether this node is the coordinator for the file, and so responsible for downloading it.
-    fn is_home_of(&self, wanted: &Wanted) -> bool {
-        let (key, classified) = self.0.fetcher.handles().options.meant(&wanted.url, wanted.promise.as_ref());
-        self.0.site.is_alone() || self.0.site.is_home_of(&classified.key(&key))
+    fn is_coordinator_for(&self, wanted: &PlannedFile) -> bool {
+        let (key, classified) = self.0.fetcher.handles().options.resolve_url(&wanted.url, wanted.checksum.as_ref());
+        self.0.site.is_alone() || self.0.site.is_coordinator_for(&classified.key(&key))
     }
 
     /// Waits until `GRACE` after `since` for another node to download the file. Returns whether the site now has it.
-    async fn comes_elsewhere(&self, wanted: &Wanted, since: Timestamp) -> bool {
+    async fn wait_for_peer_download(&self, wanted: &PlannedFile, since: Timestamp) -> bool {
         loop {
-            if self.0.fetcher.is_in_site(&wanted.url, wanted.promise.as_ref()).await {
+            if self.0.fetcher.is_cached_in_site(&wanted.url, wanted.checksum.as_ref()).await {
                 return true;
             }
             if self.0.clock.now().since(since) >= GRACE {
                 return false;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use crate::content::Url;
-use crate::family::{Family, called_by_path};
+use crate::family::{Family, package_name_from_path};
 use crate::os::clock::Timestamp;
-use crate::repository::catalogue::{Catalogue, Stock};
-use crate::repository::{Listed, Outlook, Promise, asked_at, resolve, root};
+use crate::repository::catalogue::{Catalogue, CatalogueSet};
+use crate::repository::{ExpectedChecksum, ListedFile, RepositoryView, request_url, resolve, root};
 
 /// How long a repository counts as in use after the last request for its top-level metadata.
-const IN_USE: Duration = Duration::from_secs(30 * 24 * 3600);
+const IN_USE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The size in bytes assumed for an image of unknown size. Images in installation trees do not exceed it.
-const IMAGE: u64 = 1024 * 1024 * 1024;
+const ASSUMED_IMAGE_BYTES: u64 = 1024 * 1024 * 1024;
 
 /// Maximum number of files in a plan.
 const WANTED_MAX: usize = 20_000;
@@ -24,8 +24,8 @@ const MISSING_MAX: usize = 100;
 
 /// The packages to plan for and the size limit of the plan.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Wishes<'w> {
-    /// Popular packages with their demand, named as by [`called_by_path`].
+pub(super) struct PlanOptions<'w> {
+    /// Popular packages with their demand, named as by [`package_name_from_path`].
     pub popular: &'w [(String, f64)],
     /// The package names and patterns from `prepopulate`.
     pub listed: &'w [String],
@@ -35,59 +35,59 @@ pub(super) struct Wishes<'w> {
 
 /// A file that the plan selects for download.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Wanted {
+pub(super) struct PlannedFile {
     pub url: Url,
     /// The package as `NAME:ARCHITECTURE`, or the file name of an image.
     pub name: String,
     pub version: String,
     pub size: u64,
     /// The expected checksum, if the repository provides one.
-    pub promise: Option<Promise>,
-    pub why: Why,
+    pub checksum: Option<ExpectedChecksum>,
+    pub reason: PlanReason,
 }
 
 /// The reason why a file is in the plan.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Why {
+pub(super) enum PlanReason {
     /// The file is a new version of a popular package. The value is the package's demand.
     Popular(f64),
     /// The file matches an entry in `prepopulate`.
     Listed,
     /// The file is a dependency of a package in `prepopulate`.
-    Needed,
+    Dependency,
 }
 
 /// The files to prefetch, and the requested packages that could not be found.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Plan {
+pub(super) struct PrefetchPlan {
     /// The files to download, highest priority first and without duplicates.
-    pub wanted: Vec<Wanted>,
+    pub wanted: Vec<PlannedFile>,
     /// Descriptions of the packages that no repository in use has. For a dependency, this includes the package that
     /// needs it.
     pub missing: Vec<String>,
     /// Whether files were left out because of the size or count limit.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
-/// Returns whether a client has requested the repository's top-level metadata within `IN_USE`.
-pub(super) fn is_in_use(outlook: &Outlook, now: Timestamp) -> bool {
-    now.since(outlook.asked_at) <= IN_USE
+/// Returns whether a client has requested the repository's top-level metadata within `IN_USE_PERIOD`.
+pub(super) fn is_in_use(view: &RepositoryView, now: Timestamp) -> bool {
+    now.since(view.requested_at) <= IN_USE_PERIOD
 }
 
 /// Builds the prefetch plan. This scans every package of every repository in use, which takes a few tenths of a second.
-pub(super) fn plan(outlooks: &[Outlook], wishes: Wishes<'_>, now: Timestamp) -> Plan {
-    let in_use: Vec<&Outlook> = outlooks.iter().filter(|outlook| is_in_use(outlook, now)).collect();
-    let (listed, missing) = listed(&in_use, wishes.listed);
+pub(super) fn plan(views: &[RepositoryView], options: PlanOptions<'_>, now: Timestamp) -> PrefetchPlan {
+    let in_use: Vec<&RepositoryView> = views.iter().filter(|view| is_in_use(view, now)).collect();
+    let (listed, missing) = listed(&in_use, options.listed);
     let (mut seen, mut bytes) = (BTreeSet::new(), 0_u64);
-    let mut plan = Plan { missing, ..Plan::default() };
-    for wanted in popular(&in_use, wishes.popular).into_iter().chain(listed) {
+    let mut plan = PrefetchPlan { missing, ..PrefetchPlan::default() };
+    for wanted in popular(&in_use, options.popular).into_iter().chain(listed) {
         if !seen.insert(wanted.url.clone()) {
             continue;
         }
-        let is_measured = wanted.promise.as_ref().is_none_or(|promise| promise.size.is_some());
-        let with = bytes.saturating_add(if is_measured { wanted.size } else { IMAGE });
-        if with > wishes.bytes_max || plan.wanted.len() >= WANTED_MAX {
-            plan.is_cut = true;
+        let is_measured = wanted.checksum.as_ref().is_none_or(|checksum| checksum.size.is_some());
+        let with = bytes.saturating_add(if is_measured { wanted.size } else { ASSUMED_IMAGE_BYTES });
+        if with > options.bytes_max || plan.wanted.len() >= WANTED_MAX {
+            plan.is_truncated = true;
             continue;
         }
         bytes = with;
@@ -98,22 +98,22 @@ pub(super) fn plan(outlooks: &[Outlook], wishes: Wishes<'_>, now: Timestamp) -> 
 
 /// Selects the newest version of each popular package if it is new since the earlier generation. The result is sorted
 /// by demand.
-fn popular(outlooks: &[&Outlook], popular: &[(String, f64)]) -> Vec<Wanted> {
+fn popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedFile> {
     let demands: HashMap<&str, f64> = popular.iter().map(|(name, demand)| (name.as_str(), *demand)).collect();
     let mut wanted = Vec::new();
     if demands.is_empty() {
         return wanted;
     }
-    for outlook in outlooks.iter().filter(|outlook| !outlook.earlier.is_empty()) {
+    for view in views.iter().filter(|view| !view.earlier.is_empty()) {
         let mut newest: BTreeMap<&str, (&Catalogue, usize, &str)> = BTreeMap::new();
-        for list in &outlook.lists {
-            let briefs = (0..list.len()).filter_map(|index| Some((index, list.brief(index)?)));
+        for list in &view.lists {
+            let briefs = (0..list.len()).filter_map(|index| Some((index, list.summary(index)?)));
             for (index, brief) in briefs {
-                let called = called_by_path(&format!("{}{}", outlook.base, brief.path));
+                let called = package_name_from_path(&format!("{}{}", view.base, brief.path));
                 let Some((name, _)) = called.and_then(|called| demands.get_key_value(called.as_str())) else {
                     continue;
                 };
-                let is_newer = |than: &str| list.metadata().order(brief.version, than).is_gt();
+                let is_newer = |than: &str| list.metadata().compare_versions(brief.version, than).is_gt();
                 if newest.get(name).is_none_or(|(_, _, version)| is_newer(version)) {
                     newest.insert(name, (list, index, brief.version));
                 }
@@ -121,14 +121,14 @@ fn popular(outlooks: &[&Outlook], popular: &[(String, f64)]) -> Vec<Wanted> {
         }
         for (name, (list, index, _)) in newest {
             let demand = demands.get(name).copied().unwrap_or_default();
-            let file = file(outlook, list, index, Why::Popular(demand));
-            let was_there = |path: &str| outlook.earlier.iter().any(|earlier| earlier.by_path(path).is_some());
+            let file = file(view, list, index, PlanReason::Popular(demand));
+            let was_there = |path: &str| view.earlier.iter().any(|earlier| earlier.by_path(path).is_some());
             wanted.extend(file.filter(|(path, _)| !was_there(path)).map(|(_, wanted)| wanted));
         }
     }
-    let demand = |wanted: &Wanted| match wanted.why {
-        Why::Popular(demand) => demand,
-        Why::Listed | Why::Needed => 0.0,
+    let demand = |wanted: &PlannedFile| match wanted.reason {
+        PlanReason::Popular(demand) => demand,
+        PlanReason::Listed | PlanReason::Dependency => 0.0,
     };
     wanted.sort_by(|a, b| demand(b).total_cmp(&demand(a)).then_with(|| a.url.cmp(&b.url)));
     wanted
@@ -136,26 +136,26 @@ fn popular(outlooks: &[&Outlook], popular: &[(String, f64)]) -> Vec<Wanted> {
 
 /// The package indexes used by machines with the same family, release and architecture.
 #[derive(Default)]
-struct Group<'o> {
-    lists: Vec<(&'o Outlook, &'o Catalogue)>,
+struct IndexGroup<'o> {
+    lists: Vec<(&'o RepositoryView, &'o Catalogue)>,
 }
 
 /// Resolves `names` and their dependencies for each kind of machine. Returns the files and the missing packages.
-fn listed(outlooks: &[&Outlook], names: &[String]) -> (Vec<Wanted>, Vec<String>) {
+fn listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (mut wanted, mut unmet) = (Vec::new(), BTreeSet::new());
     let mut unknown: BTreeMap<&str, usize> = BTreeMap::new();
-    let groups = if names.is_empty() { BTreeMap::new() } else { groups(outlooks) };
+    let groups = if names.is_empty() { BTreeMap::new() } else { groups(views) };
     for ((family, release, arch), group) in &groups {
         let Some(metadata) = family.metadata() else { continue };
-        let stock = Stock(group.lists.iter().map(|(_, list)| *list).collect());
+        let stock = CatalogueSet(group.lists.iter().map(|(_, list)| *list).collect());
         let resolution =
             resolve::resolve(&stock, metadata, Some(arch).filter(|arch| !arch.is_empty()).map(|it| &**it), &names);
         // Add every package as a dependency for now. Those that match `names` are marked as listed below.
         for index in &resolution.packages {
             let Some((list, index)) = stock.find(*index) else { continue };
-            let Some((outlook, _)) = group.lists.iter().find(|(_, one)| std::ptr::eq(*one, list)) else { continue };
-            wanted.extend(file(outlook, list, index, Why::Needed).map(|(_, wanted)| wanted));
+            let Some((view, _)) = group.lists.iter().find(|(_, one)| std::ptr::eq(*one, list)) else { continue };
+            wanted.extend(file(view, list, index, PlanReason::Dependency).map(|(_, wanted)| wanted));
         }
         for missing in resolution.missing {
             match (missing.needed_by, names.iter().find(|name| **name == missing.what)) {
@@ -173,12 +173,12 @@ fn listed(outlooks: &[&Outlook], names: &[String]) -> (Vec<Wanted>, Vec<String>)
     }
     for wanted in &mut wanted {
         let name = wanted.name.rsplit_once(':').map_or("", |(name, _)| name);
-        if names.iter().any(|pattern| resolve::fits(pattern, name)) {
-            wanted.why = Why::Listed;
+        if names.iter().any(|pattern| resolve::matches_pattern(pattern, name)) {
+            wanted.reason = PlanReason::Listed;
         }
     }
-    let images = images(outlooks, &names);
-    let is_image = |name: &str| images.iter().any(|image| resolve::fits(name, &image.name));
+    let images = images(views, &names);
+    let is_image = |name: &str| images.iter().any(|image| resolve::matches_pattern(name, &image.name));
     // Report a name as missing only if it was not found for any kind of machine.
     let is_unknown = |name: &str| groups.is_empty() || unknown.get(name) == Some(&groups.len());
     let nowhere = names.iter().filter(|name| is_unknown(name) && !is_image(name));
@@ -189,45 +189,50 @@ fn listed(outlooks: &[&Outlook], names: &[String]) -> (Vec<Wanted>, Vec<String>)
 }
 
 /// Returns the files in installation trees whose names match one of `names`.
-fn images(outlooks: &[&Outlook], names: &[&str]) -> Vec<Wanted> {
-    let wanted = |image: &Listed| {
+fn images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
+    let wanted = |image: &ListedFile| {
         let name = image.url.as_str().rsplit('/').next()?;
-        let (url, promise, name) = (image.url.clone(), Some(image.promise.clone()), name.to_owned());
-        let size = image.promise.size.unwrap_or_default();
-        let is_listed = names.iter().any(|pattern| resolve::fits(pattern, &name));
-        is_listed.then_some(Wanted { url, name, version: String::new(), size, promise, why: Why::Listed })
+        let (url, checksum, name) = (image.url.clone(), Some(image.checksum.clone()), name.to_owned());
+        let size = image.checksum.size.unwrap_or_default();
+        let is_listed = names.iter().any(|pattern| resolve::matches_pattern(pattern, &name));
+        is_listed.then_some(PlannedFile {
+            url,
+            name,
+            version: String::new(),
+            size,
+            checksum,
+            reason: PlanReason::Listed,
+        })
     };
-    outlooks.iter().flat_map(|outlook| &outlook.images).filter_map(wanted).collect()
+    views.iter().flat_map(|view| &view.images).filter_map(wanted).collect()
 }
 
 type Kind = (Family, Option<String>, String);
 
 /// Groups package indexes by family, release and architecture. An index whose release is unknown joins the groups of
 /// all releases.
-fn groups<'o>(outlooks: &[&'o Outlook]) -> BTreeMap<Kind, Group<'o>> {
-    let mut groups: BTreeMap<Kind, Group<'o>> = BTreeMap::new();
+fn groups<'o>(views: &[&'o RepositoryView]) -> BTreeMap<Kind, IndexGroup<'o>> {
+    let mut groups: BTreeMap<Kind, IndexGroup<'o>> = BTreeMap::new();
     let mut for_all = Vec::new();
-    for outlook in outlooks {
-        let release = release(&outlook.url);
-        for list in &outlook.lists {
+    for view in views {
+        let release = release(&view.url);
+        for list in &view.lists {
             let Some(arch) = main_arch(list) else { continue };
             match &release {
-                Some(_) => {
-                    groups.entry((list.family(), release.clone(), arch)).or_default().lists.push((outlook, list))
-                }
-                None => for_all.push((*outlook, &**list, arch)),
+                Some(_) => groups.entry((list.family(), release.clone(), arch)).or_default().lists.push((view, list)),
+                None => for_all.push((*view, &**list, arch)),
             }
         }
     }
-    for (outlook, list, arch) in for_all {
+    for (view, list, arch) in for_all {
         let fits = |kind: &Kind| kind.0 == list.family() && (arch.is_empty() || kind.2 == arch);
-        let mut fitting: Vec<&mut Group<'o>> =
+        let mut fitting: Vec<&mut IndexGroup<'o>> =
             groups.iter_mut().filter(|(kind, _)| fits(kind)).map(|(_, group)| group).collect();
         if fitting.is_empty() {
-            groups.entry((list.family(), None, arch)).or_default().lists.push((outlook, list));
+            groups.entry((list.family(), None, arch)).or_default().lists.push((view, list));
             continue;
         }
-        fitting.iter_mut().for_each(|group| group.lists.push((outlook, list)));
+        fitting.iter_mut().for_each(|group| group.lists.push((view, list)));
     }
     groups
 }
@@ -238,23 +243,28 @@ fn main_arch(list: &Catalogue) -> Option<String> {
     let family = list.metadata();
     let counted = || list.arches().iter().filter(|(arch, _)| !family.is_source(arch));
     counted().next()?;
-    let most = counted().filter(|(arch, _)| !family.is_for_all(arch)).max_by_key(|(_, count)| **count);
+    let most = counted().filter(|(arch, _)| !family.is_arch_independent(arch)).max_by_key(|(_, count)| **count);
     Some(most.map(|(arch, _)| arch.clone()).unwrap_or_default())
 }
 
 /// Infers a repository's distribution release from the URL of its top-level metadata.
 fn release(root: &Url) -> Option<String> {
-    let folders: Vec<&str> = root.path().split('/').filter(|folder| !folder.is_empty()).collect();
-    root::place(root)?.kind.metadata()?.release(&folders)
+    let dirs: Vec<&str> = root.path().split('/').filter(|dir| !dir.is_empty()).collect();
+    root::locate(root)?.kind.metadata()?.release(&dirs)
 }
 
 /// Builds the plan entry for the package at `index` in `list`. Also returns its path relative to the base URL.
-pub(super) fn file(outlook: &Outlook, list: &Catalogue, index: usize, why: Why) -> Option<(String, Wanted)> {
+pub(super) fn file(
+    view: &RepositoryView,
+    list: &Catalogue,
+    index: usize,
+    why: PlanReason,
+) -> Option<(String, PlannedFile)> {
     let package = list.package(index)?;
-    let url = asked_at(&outlook.base, &package.path)?;
-    let promise = package.promise();
-    let name = called_by_path(url.as_str()).unwrap_or_else(|| format!("{}:{}", package.name, package.arch));
-    Some((package.path, Wanted { url, name, version: package.version, size: package.size, promise, why }))
+    let url = request_url(&view.base, &package.path)?;
+    let checksum = package.checksum();
+    let name = package_name_from_path(url.as_str()).unwrap_or_else(|| format!("{}:{}", package.name, package.arch));
+    Some((package.path, PlannedFile { url, name, version: package.version, size: package.size, checksum, reason: why }))
 }
 
 #[cfg(test)]
@@ -286,29 +296,29 @@ mod tests {
         list(Family::Deb, &lines.lines().map(paragraph).collect::<String>())
     }
 
-    fn outlook(url: &str, lists: &[&Arc<Catalogue>], earlier: &[&Arc<Catalogue>]) -> Outlook {
+    fn outlook(url: &str, lists: &[&Arc<Catalogue>], earlier: &[&Arc<Catalogue>]) -> RepositoryView {
         let url = Url::parse(url).unwrap();
         let base = url.as_str().split("dists").next().unwrap().to_owned();
         let all = |lists: &[&Arc<Catalogue>]| lists.iter().map(|list| Arc::clone(list)).collect();
-        Outlook {
+        RepositoryView {
             base,
-            asked_at: Timestamp(100 * DAY),
+            requested_at: Timestamp(100 * DAY),
             lists: all(lists),
             earlier: all(earlier),
-            lacking: vec![],
+            missing: vec![],
             images: vec![],
             url,
         }
     }
 
-    fn plan_at(outlooks: &[Outlook], popular: &[(&str, f64)], listed: &[&str], day: u64) -> Plan {
+    fn plan_at(views: &[RepositoryView], popular: &[(&str, f64)], listed: &[&str], day: u64) -> PrefetchPlan {
         let popular: Vec<_> = popular.iter().map(|(name, demand)| ((*name).to_owned(), *demand)).collect();
         let listed: Vec<_> = listed.iter().map(|name| (*name).to_owned()).collect();
-        let wishes = Wishes { popular: &popular, listed: &listed, bytes_max: 1000 };
-        plan(outlooks, wishes, Timestamp(day * DAY))
+        let options = PlanOptions { popular: &popular, listed: &listed, bytes_max: 1000 };
+        plan(views, options, Timestamp(day * DAY))
     }
 
-    fn files(plan: &Plan) -> Vec<&str> {
+    fn files(plan: &PrefetchPlan) -> Vec<&str> {
         plan.wanted.iter().map(|wanted| wanted.url.as_str().rsplit('/').next().unwrap()).collect()
     }
 
@@ -318,14 +328,14 @@ mod tests {
         let new = debs("vlc 2 amd64 11\nvlc 10 amd64 12\nmc 2 amd64 6\nrare 2 amd64 5\nvlc 1 arm64 9\nnew 1 amd64 1");
         let root = "http://a.example.org/d/dists/s/InRelease";
         let demand = [("vlc:amd64", 2.0), ("mc:amd64", 3.0), ("vlc:arm64", 9.0), ("new:amd64", 1.0)];
-        let outlooks = [outlook(root, &[&new], &[&old])];
-        let planned = plan_at(&outlooks, &demand, &[], 100);
+        let views = [outlook(root, &[&new], &[&old])];
+        let planned = plan_at(&views, &demand, &[], 100);
         assert_eq!(files(&planned), ["mc_2_amd64.deb", "vlc_10_amd64.deb", "new_1_amd64.deb"]);
         let vlc = &planned.wanted[1];
         assert_eq!(vlc.url.as_str(), "http://a.example.org/d/pool/vlc_10_amd64.deb");
-        assert_eq!((vlc.size, vlc.promise.as_ref().and_then(|promise| promise.size)), (12, Some(12)));
-        assert_eq!((vlc.why, &*vlc.name, &*vlc.version), (Why::Popular(2.0), "vlc:amd64", "10"));
-        assert_eq!(files(&plan_at(&outlooks, &demand, &[], 131)), [""; 0], "nobody uses it any more");
+        assert_eq!((vlc.size, vlc.checksum.as_ref().and_then(|checksum| checksum.size)), (12, Some(12)));
+        assert_eq!((vlc.reason, &*vlc.name, &*vlc.version), (PlanReason::Popular(2.0), "vlc:amd64", "10"));
+        assert_eq!(files(&plan_at(&views, &demand, &[], 131)), [""; 0], "nobody uses it any more");
         assert_eq!(files(&plan_at(&[outlook(root, &[&new], &[])], &demand, &[], 100)), [""; 0], "nothing is new");
     }
 
@@ -335,13 +345,13 @@ mod tests {
         let updates = debs("libc 2 amd64 10\nlibx 1 all 10");
         let next = debs("vlc 5 amd64 10 libc\nlibc 5 amd64 10\ngstreamer-a 1 amd64 10\ngstreamer-b 1 amd64 10");
         let extra = debs("liby 1 amd64 10\ncodecs 1 amd64 10");
-        let outlooks = [
+        let views = [
             outlook("http://a.example.org/dists/s/InRelease", &[&main], &[]),
             outlook("http://a.example.org/dists/s-updates/InRelease", &[&updates], &[]),
             outlook("http://a.example.org/dists/t/InRelease", &[&next], &[]),
             outlook("http://b.example.org/InRelease", &[&extra], &[]),
         ];
-        let planned = plan_at(&outlooks, &[], &["vlc", "gstreamer*", "codecs", "nothing"], 100);
+        let planned = plan_at(&views, &[], &["vlc", "gstreamer*", "codecs", "nothing"], 100);
         let expected = [
             "vlc_1_amd64.deb",
             "codecs_1_amd64.deb",
@@ -353,8 +363,8 @@ mod tests {
             "libc_5_amd64.deb",
         ];
         assert_eq!(files(&planned), expected);
-        let why: Vec<Why> = planned.wanted.iter().take(3).map(|wanted| wanted.why).collect();
-        assert_eq!(why, [Why::Listed, Why::Listed, Why::Needed]);
+        let why: Vec<PlanReason> = planned.wanted.iter().take(3).map(|wanted| wanted.reason).collect();
+        assert_eq!(why, [PlanReason::Listed, PlanReason::Listed, PlanReason::Dependency]);
         assert_eq!(planned.missing, ["nothing", "gone (needed by vlc, s amd64)"]);
         assert_eq!(plan_at(&[], &[], &["vlc"], 100).missing, ["vlc"]);
     }
@@ -362,30 +372,33 @@ mod tests {
     #[test]
     fn images_are_planned_when_their_file_names_are_listed() {
         let digest = Digest::new(Algorithm::Sha256, &[1; 32]).unwrap();
-        let image = |path: &str| Listed {
+        let image = |path: &str| ListedFile {
             url: Url::parse(&format!("http://a.example.org/os/images/{path}")).unwrap(),
-            promise: Promise { digest: digest.clone(), size: None },
+            checksum: ExpectedChecksum { digest: digest.clone(), size: None },
         };
         let mut tree = outlook("http://a.example.org/os/.treeinfo", &[], &[]);
         tree.images = ["boot.iso", "install.img", "pxeboot/vmlinuz"].map(image).to_vec();
-        let wishes = ["vmlinuz", "install.*", "vlc"].map(str::to_owned);
+        let options = ["vmlinuz", "install.*", "vlc"].map(str::to_owned);
         let of = |bytes_max| {
-            plan(&[tree.clone()], Wishes { popular: &[], listed: &wishes, bytes_max }, Timestamp(100 * DAY))
+            plan(&[tree.clone()], PlanOptions { popular: &[], listed: &options, bytes_max }, Timestamp(100 * DAY))
         };
         assert_eq!(
-            (files(&of(2 * IMAGE)), of(2 * IMAGE).missing),
+            (files(&of(2 * ASSUMED_IMAGE_BYTES)), of(2 * ASSUMED_IMAGE_BYTES).missing),
             (vec!["install.img", "vmlinuz"], vec!["vlc".to_owned()])
         );
-        assert_eq!((files(&of(IMAGE)), of(IMAGE).is_cut), (vec!["install.img"], true));
+        assert_eq!(
+            (files(&of(ASSUMED_IMAGE_BYTES)), of(ASSUMED_IMAGE_BYTES).is_truncated),
+            (vec!["install.img"], true)
+        );
     }
 
     #[test]
     fn files_beyond_the_size_limit_are_left_out() {
         let main = debs("a 1 amd64 600\nb 1 amd64 500\nc 1 amd64 300\nd+e~f:g#h 1 amd64 1");
-        let outlooks = [outlook("http://a.example.org/dists/s/InRelease", &[&main], &[])];
-        let planned = plan_at(&outlooks, &[], &["a", "b", "c", "a", "d*"], 100);
+        let views = [outlook("http://a.example.org/dists/s/InRelease", &[&main], &[])];
+        let planned = plan_at(&views, &[], &["a", "b", "c", "a", "d*"], 100);
         assert_eq!(files(&planned), ["a_1_amd64.deb", "c_1_amd64.deb", "d+e~f:g%23h_1_amd64.deb"]);
-        assert!(planned.is_cut);
+        assert!(planned.is_truncated);
     }
 
     #[test]

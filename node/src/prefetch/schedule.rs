@@ -21,7 +21,7 @@ pub(super) fn until_open(window: Option<(u16, u16)>, second_of_day: u64) -> Dura
 /// Returns the time until the next check for new metadata. All nodes check at about the same time, so that they can
 /// share one upstream request. Each node adds a small delay derived from `stagger`, an arbitrary number, so that one of
 /// them goes first.
-pub(super) fn until_look(interval: Duration, now_millis: u64, stagger: u64) -> Duration {
+pub(super) fn until_next_check(interval: Duration, now_millis: u64, stagger: u64) -> Duration {
     let interval = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX).max(1);
     let stagger = stagger % (interval / 4).clamp(1, 60_000);
     let since = now_millis.wrapping_sub(stagger) % interval;
@@ -48,7 +48,7 @@ mod tests {
     #[test]
     fn staggered_nodes_check_within_the_same_minute() {
         let hour = Duration::from_secs(3600);
-        let at = |now: u64, stagger| now + u64::try_from(until_look(hour, now, stagger).as_millis()).unwrap();
+        let at = |now: u64, stagger| now + u64::try_from(until_next_check(hour, now, stagger).as_millis()).unwrap();
         for now in [5 * 3_600_000, 5 * 3_600_000 + 1, 6 * 3_600_000 - 1] {
             assert_eq!(at(now, 0), 6 * 3_600_000);
             for stagger in [1, 59_999, 123_456_789] {
@@ -59,6 +59,6 @@ mod tests {
                 assert!(first > now);
             }
         }
-        assert!(until_look(Duration::from_millis(1), 7, 3) > Duration::ZERO);
+        assert!(until_next_check(Duration::from_millis(1), 7, 3) > Duration::ZERO);
     }
 }

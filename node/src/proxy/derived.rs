@@ -1,7 +1,7 @@
 //! Names of the cache entries that the node derives from a URL. These names are never requested from upstream.
 
 use crate::content::Url;
-use crate::family::{InRegistry, Kind};
+use crate::family::{Kind, RegistryPath};
 use crate::fault::Fault;
 
 /// An entry that is cached under a URL with an additional query string.
@@ -18,7 +18,7 @@ pub(crate) enum DerivedEntry {
 impl DerivedEntry {
     /// Returns the entries that can exist for `url`. A purge of `url` must remove them too.
     pub(super) fn all_for(url: &Url) -> &'static [Self] {
-        match InRegistry::at(url.path()) {
+        match RegistryPath::parse(url.path()) {
             _ if url.query().is_some() => &[],
             Some(content) if content.kind == Kind::Manifest => &[Self::LastManifest],
             _ if url.path().ends_with('/') => &[Self::JsonPage, Self::HtmlPage],

@@ -21,8 +21,8 @@ pub enum Ranges {
 }
 
 /// Parses a `Range` header for content of `length` bytes.
-pub fn parse(field: &str, length: u64) -> Ranges {
-    let Some(set) = field.trim().strip_prefix("bytes=") else { return Ranges::Whole };
+pub fn parse(header: &str, length: u64) -> Ranges {
+    let Some(set) = header.trim().strip_prefix("bytes=") else { return Ranges::Whole };
     let mut ranges = Vec::new();
     for spec in set.split(',').map(str::trim).filter(|spec| !spec.is_empty()) {
         if ranges.len() == RANGES_MAX {
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn range_header_selects_valid_ranges_and_ignores_malformed_ones() {
-        for (field, wanted) in [
+        for (header, wanted) in [
             ("bytes=0-0", Ranges::One(0..1)),
             ("bytes=5-", Ranges::One(5..100)),
             ("bytes=-1", Ranges::One(99..100)),
@@ -198,7 +198,7 @@ mod tests {
             ("bytes=0-,0-", Ranges::Whole),
             ("bytes=0-5,3-9", Ranges::Whole),
         ] {
-            assert_eq!(parse(field, 100), wanted, "{field}");
+            assert_eq!(parse(header, 100), wanted, "{header}");
         }
         let many =
             |n: u64| format!("bytes={}", (0..n).map(|i| format!("{}-{}", 2 * i, 2 * i)).collect::<Vec<_>>().join(","));
@@ -277,8 +277,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsed_ranges_never_exceed_the_content(field in "bytes=[0-9,-]{0,30}", length in 0u64..1000) {
-            let ranges = match parse(&field, length) {
+        fn parsed_ranges_never_exceed_the_content(header in "bytes=[0-9,-]{0,30}", length in 0u64..1000) {
+            let ranges = match parse(&header, length) {
                 Ranges::One(range) => vec![range],
                 Ranges::Several(ranges) => ranges,
                 _ => vec![],

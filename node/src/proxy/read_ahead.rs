@@ -12,7 +12,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Content, Reply};
+use super::{Content, ProxyResponse};
 use crate::fetch::Download;
 
 /// The number of files that the node reads ahead at the same time. It is lower than the limit on package connections to
@@ -104,7 +104,7 @@ impl Slots {
     }
 }
 
-impl Reply {
+impl ProxyResponse {
     /// Returns whether this is an error that an overloaded server can cause.
     pub fn may_be_overload(&self) -> bool {
         self.status.is_server_error() || self.status == StatusCode::TOO_MANY_REQUESTS

@@ -7,8 +7,8 @@ use http::{Method, StatusCode};
 use super::Proxy;
 use crate::family::classify;
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Caching, Fetch, Fetched, OtherContent, Reader, own_fields};
-use crate::repository::Named;
+use crate::fetch::{Caching, FetchOutcome, FetchRequest, OtherContent, Reader, node_request_headers};
+use crate::repository::ResolvedUrl;
 use crate::rules::Version;
 use crate::rules::version::Comparison;
 use crate::store::Entry;
@@ -35,33 +35,34 @@ impl Proxy {
 
     async fn fetch_again(&self, entry: &Entry) -> Result<Reader, Fault> {
         let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
-        let mut named = classify(&entry.url);
-        named.digest = named.digest.or_else(|| entry.digest.clone());
+        let mut classification = classify(&entry.url);
+        classification.digest = classification.digest.or_else(|| entry.digest.clone());
         let sources = self.handles().options.repos.resolve(&entry.url).sources;
-        let mut fetch = Fetch::new(Named { key: entry.url.clone(), sources }, named.wanted());
+        let mut fetch =
+            FetchRequest::new(ResolvedUrl { key: entry.url.clone(), sources }, classification.expected_content());
         (fetch.key, fetch.is_for_client) = (entry.key, true);
-        let (fetched, _) = if named.class.is_ours() {
-            fetch.caching = Caching::Repository { looked_at: None, damaged: Some(entry.object) };
+        let (fetched, _) = if classification.class.is_repository_content() {
+            fetch.caching = Caching::Repository { checked_at: None, damaged: Some(entry.object) };
             self.snapshots.fetch(fetch.clone()).await
         } else if entry.key == entry.url.key_hash() {
-            (fetch.caching, fetch.fields) = (Caching::Rfc9111(OtherContent::default()), own_fields());
+            (fetch.caching, fetch.headers) = (Caching::Rfc9111(OtherContent::default()), node_request_headers());
             self.fetcher.fetch(fetch.clone()).await
         } else {
             // The request headers that selected this variant are no longer known.
             return Err(unavailable());
         };
-        let answer = match fetched {
-            Fetched::Download(download) => return Ok(download.reader()),
-            Fetched::Failed(fault) => return Err(fault),
-            Fetched::Unshared(answer, StatusCode::OK) => answer.lock().take(),
+        let response = match fetched {
+            FetchOutcome::Download(download) => return Ok(download.reader()),
+            FetchOutcome::Failed(fault) => return Err(fault),
+            FetchOutcome::Unshared(response, StatusCode::OK) => response.lock().take(),
             // Another request has stored the content again in the meantime.
-            Fetched::Completed => None,
+            FetchOutcome::Completed => None,
             _ => return Err(unavailable()),
         };
-        let answer = match answer {
-            Some(answer) => *answer,
-            None => self.fetcher.fetch_for_one(&fetch, &Method::GET).await?,
+        let response = match response {
+            Some(response) => *response,
+            None => self.fetcher.fetch_unshared(&fetch, &Method::GET).await?,
         };
-        if answer.status == StatusCode::OK { Ok(self.fetcher.relay(&fetch, answer)) } else { Err(unavailable()) }
+        if response.status == StatusCode::OK { Ok(self.fetcher.relay(&fetch, response)) } else { Err(unavailable()) }
     }
 }

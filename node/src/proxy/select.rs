@@ -5,66 +5,86 @@ use std::sync::Arc;
 use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::reply::{content_fields, set_length};
-use super::{Asked, Content, Proxy, Reply, Segments, Stored, range};
-use crate::family::{Class, Wanted};
+use super::response::{content_headers, set_length};
+use super::{ClientRequest, Content, Proxy, ProxyResponse, Segments, StoredContent, range};
+use crate::family::{Class, ExpectedContent};
 use crate::fault::Fault;
 use crate::fetch::Download;
 use crate::os::tasks;
 use crate::rules;
 use crate::rules::conditional::{self, Condition};
-use crate::rules::packages::Demand;
+use crate::rules::packages::RequestDirectives;
 use crate::rules::resume::ContentRange;
-use crate::snapshots::Handing;
+use crate::snapshots::ServedMetadata;
 use crate::store::{Blob, Entry, Head};
 use crate::telemetry::{Hierarchy, Outcome};
 
 /// The status, headers and body segments that were selected for a request.
-struct Selected {
+struct Selection {
     status: StatusCode,
-    fields: HeaderMap,
+    headers: HeaderMap,
     /// `None` if the response has no body.
     segments: Option<Segments>,
 }
 
-impl Selected {
-    fn into_reply(self, outcome: Outcome, from: Option<String>, content: impl FnOnce(Segments) -> Content) -> Reply {
+impl Selection {
+    fn into_response(
+        self,
+        outcome: Outcome,
+        from: Option<String>,
+        content: impl FnOnce(Segments) -> Content,
+    ) -> ProxyResponse {
         let content = self.segments.map_or(Content::Empty, content);
-        Reply { status: self.status, fields: self.fields, content, outcome, from }
+        ProxyResponse { status: self.status, headers: self.headers, content, outcome, from }
     }
 }
 
 impl Proxy {
-    pub(crate) fn stored_reply(&self, asked: &Asked, entry: Arc<Entry>, blob: Arc<Blob>, outcome: Outcome) -> Reply {
+    pub(crate) fn stored_response(
+        &self,
+        request: &ClientRequest,
+        entry: Arc<Entry>,
+        blob: Arc<Blob>,
+        outcome: Outcome,
+    ) -> ProxyResponse {
         let outcome = if outcome == Outcome::Hit && blob.in_memory() { Outcome::MemoryHit } else { outcome };
         let now = self.handles().clock.now();
-        let age = rules::current_age(&entry.head.fields, entry.confirmed_at(), now).as_secs();
-        let mut fields =
-            content_fields(&entry.head, &self.handles().hops.via, Some(age), self.handles().hops.cache_status(outcome));
+        let age = rules::current_age(&entry.head.headers, entry.confirmed_at(), now).as_secs();
+        let mut headers = content_headers(
+            &entry.head,
+            &self.handles().hops.via,
+            Some(age),
+            self.handles().hops.cache_status(outcome),
+        );
         // For content cached under RFC 9111, keep the stored `Date`, which each 304 updates.
-        if let Some(date) = entry.head.fields.get(DATE).filter(|_| !entry.class.is_ours()) {
-            fields.insert(DATE, date.clone());
+        if let Some(date) = entry.head.headers.get(DATE).filter(|_| !entry.class.is_repository_content()) {
+            headers.insert(DATE, date.clone());
         }
-        let selected = select(asked, &entry.head, Some(entry.size), fields);
-        self.note_handed_out(asked, selected.status, Handing::Stored(&entry));
-        selected.into_reply(outcome, None, |segments| Content::Stored(Stored { entry, blob }, segments))
+        let selected = select(request, &entry.head, Some(entry.size), headers);
+        self.record_served_metadata(request, selected.status, ServedMetadata::Stored(&entry));
+        selected.into_response(outcome, None, |segments| Content::Stored(StoredContent { entry, blob }, segments))
     }
 
-    pub(super) fn growing_reply(&self, asked: &Asked, download: &Arc<Download>, outcome: Outcome) -> Reply {
+    pub(super) fn partial_object_response(
+        &self,
+        request: &ClientRequest,
+        download: &Arc<Download>,
+        outcome: Outcome,
+    ) -> ProxyResponse {
         let head = &download.plan().head;
         // Add the time since the download started to upstream's `Age`.
-        let age = || rules::current_age(&head.fields, download.started, self.handles().clock.now()).as_secs();
-        let age = head.fields.contains_key(AGE).then(age);
+        let age = || rules::current_age(&head.headers, download.started, self.handles().clock.now()).as_secs();
+        let age = head.headers.contains_key(AGE).then(age);
         let cache_status = match download.peer().map(|peer| self.handles().site.name_of(peer)) {
             Some(peer) => {
-                let stored = outcome == Outcome::PeerHit && download.terms.keep;
+                let stored = outcome == Outcome::PeerHit && download.options.keep;
                 self.handles().hops.cache_status_after(&peer, download.expected().is_some(), outcome, stored)
             }
             None => self.handles().hops.cache_status(outcome),
         };
-        let fields = content_fields(head, &self.handles().hops.via, age, cache_status);
-        let selected = select(asked, head, download.total(), fields);
-        self.note_handed_out(asked, selected.status, Handing::Growing(download));
+        let headers = content_headers(head, &self.handles().hops.via, age, cache_status);
+        let selected = select(request, head, download.total(), headers);
+        self.record_served_metadata(request, selected.status, ServedMetadata::Growing(download));
         if selected.segments.is_none() && download.plan().class != Class::Package {
             // Keep the download running. Otherwise the next reader could join a paused download and get an outdated
             // version.
@@ -74,105 +94,116 @@ impl Proxy {
                 drop(reader);
             });
         }
-        let reader = Box::new(download.reader().with_own_sources(&asked.sources));
-        selected.into_reply(outcome, Some(download.source()), |segments| Content::Growing(reader, segments))
+        let reader = Box::new(download.reader().with_own_sources(&request.sources));
+        selected.into_response(outcome, Some(download.source()), |segments| Content::Growing(reader, segments))
     }
 
     /// Serves a HEAD request for an uncached file from a peer's or upstream's headers, without transferring the body.
-    pub(super) async fn head(&self, asked: &Asked, wanted: &Wanted, demand: Demand) -> Result<Reply, Fault> {
+    pub(super) async fn head(
+        &self,
+        request: &ClientRequest,
+        expected: &ExpectedContent,
+        directives: RequestDirectives,
+    ) -> Result<ProxyResponse, Fault> {
         // As for GET, metadata that must be verified never comes from a peer, and a peer's immutable content counts as
         // current.
-        let may_be_told = self.handles().options.keyring(&asked.key).is_none();
-        let is_current = !wanted.may_change() && !demand.revalidate;
+        let may_be_told = self.handles().options.keyring(&request.key).is_none();
+        let is_current = !expected.may_change() && !directives.revalidate;
         if may_be_told
             && is_current
-            && let Some(reply) = self.head_from_site(asked, wanted, Outcome::PeerHit).await
+            && let Some(reply) = self.head_from_site(request, expected, Outcome::PeerHit).await
         {
             return Ok(reply);
         }
-        let passed = self.pass_own(asked, wanted).await;
+        let passed = self.pass_through_unshared(request, expected).await;
         if passed.is_ok() || !may_be_told || is_current {
             return passed;
         }
         // Upstream is unavailable, so fall back to a peer's possibly stale headers.
-        self.head_from_site(asked, wanted, Outcome::Stale).await.map_or(passed, Ok)
+        self.head_from_site(request, expected, Outcome::Stale).await.map_or(passed, Ok)
     }
 
     /// Builds the response to a HEAD request from a peer's offer.
-    async fn head_from_site(&self, asked: &Asked, wanted: &Wanted, outcome: Outcome) -> Option<Reply> {
-        let (peer, offer) = self.fetcher.head_from_peers(&asked.to_fetch(wanted)).await?;
+    async fn head_from_site(
+        &self,
+        request: &ClientRequest,
+        expected: &ExpectedContent,
+        outcome: Outcome,
+    ) -> Option<ProxyResponse> {
+        let (peer, offer) = self.fetcher.head_from_peers(&request.to_fetch(expected)).await?;
         let peer = self.handles().site.name_of(peer);
         let head = &offer.described.head;
         let cache_status = self.handles().hops.cache_status_after(&peer, offer.object.is_some(), outcome, false);
-        let fields = content_fields(head, &self.handles().hops.via, Some(offer.confirmed_age.as_secs()), cache_status);
+        let headers =
+            content_headers(head, &self.handles().hops.via, Some(offer.confirmed_age.as_secs()), cache_status);
         let from = Hierarchy::Sibling(&peer).to_string();
-        Some(select(asked, head, offer.total, fields).into_reply(outcome, Some(from), |_| Content::Empty))
+        Some(select(request, head, offer.total, headers).into_response(outcome, Some(from), |_| Content::Empty))
     }
 }
 
 /// Applies the client's conditions and ranges. `total` is `None` if the length is not known yet, in which case ranges
 /// are ignored.
-fn select(asked: &Asked, head: &Head, total: Option<u64>, mut fields: HeaderMap) -> Selected {
-    match conditional::evaluate(&asked.method, &asked.fields, head.status, &head.fields) {
+fn select(request: &ClientRequest, head: &Head, total: Option<u64>, mut headers: HeaderMap) -> Selection {
+    match conditional::evaluate(&request.method, &request.headers, head.status, &head.headers) {
         Condition::Full => {}
         Condition::NotModified => {
-            fields.remove(CONTENT_TYPE);
-            return Selected { status: StatusCode::NOT_MODIFIED, fields, segments: None };
+            headers.remove(CONTENT_TYPE);
+            return Selection { status: StatusCode::NOT_MODIFIED, headers, segments: None };
         }
         Condition::PreconditionFailed => {
-            set_length(&mut fields, Some(0));
-            return Selected { status: StatusCode::PRECONDITION_FAILED, fields, segments: None };
+            set_length(&mut headers, Some(0));
+            return Selection { status: StatusCode::PRECONDITION_FAILED, headers, segments: None };
         }
     }
     // Ranges apply only to a GET whose response would otherwise be 200 (RFC 9110, section 14.2).
-    let ranges = asked.method == Method::GET && head.status == StatusCode::OK;
-    let range = asked.fields.get(RANGE).and_then(|v| v.to_str().ok()).filter(|_| ranges);
-    let wanted = match (range, total) {
-        (Some(range), Some(total)) if conditional::range_counts(&asked.fields, &head.fields) => {
+    let ranges = request.method == Method::GET && head.status == StatusCode::OK;
+    let range = request.headers.get(RANGE).and_then(|v| v.to_str().ok()).filter(|_| ranges);
+    let expected = match (range, total) {
+        (Some(range), Some(total)) if conditional::range_applies(&request.headers, &head.headers) => {
             range::parse(range, total)
         }
         _ => range::Ranges::Whole,
     };
-    if wanted != range::Ranges::Whole {
+    if expected != range::Ranges::Whole {
         // Upstream may have sent a `Content-Range` for the whole content.
-        fields.remove(CONTENT_RANGE);
+        headers.remove(CONTENT_RANGE);
     }
     let known_total = total.unwrap_or_default();
-    let whole = |fields: &mut HeaderMap| {
+    let whole = |headers: &mut HeaderMap| {
         // A 204 response must not have a `Content-Length` (RFC 9110, section 8.6).
-        set_length(fields, total.filter(|_| head.status != StatusCode::NO_CONTENT));
+        set_length(headers, total.filter(|_| head.status != StatusCode::NO_CONTENT));
         (head.status, Segments::whole(total))
     };
-    let (status, segments) = match wanted {
-        range::Ranges::Whole => whole(&mut fields),
+    let (status, segments) = match expected {
+        range::Ranges::Whole => whole(&mut headers),
         range::Ranges::One(range) => {
-            set_length(&mut fields, Some(range.end - range.start));
+            set_length(&mut headers, Some(range.end - range.start));
             let sent = ContentRange { first: range.start, last: range.end.saturating_sub(1), total };
-            fields.insert(CONTENT_RANGE, sent.to_value());
+            headers.insert(CONTENT_RANGE, sent.to_value());
             (StatusCode::PARTIAL_CONTENT, Segments::range(range))
         }
         range::Ranges::Several(ranges) => {
-            let kind = fields.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
-            match range::multipart(&ranges, known_total, kind.as_deref(), asked.key.as_str().as_bytes()) {
+            let kind = headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
+            match range::multipart(&ranges, known_total, kind.as_deref(), request.key.as_str().as_bytes()) {
                 Some((kind, parts)) => {
                     // The object's own content type moves into the headers of each part.
                     if let Ok(value) = HeaderValue::try_from(kind) {
-                        fields.insert(CONTENT_TYPE, value);
+                        headers.insert(CONTENT_TYPE, value);
                     }
-                    set_length(&mut fields, parts.remaining());
+                    set_length(&mut headers, parts.remaining());
                     (StatusCode::PARTIAL_CONTENT, parts)
                 }
-                None => whole(&mut fields),
+                None => whole(&mut headers),
             }
         }
         range::Ranges::Unsatisfiable => {
             let value = HeaderValue::try_from(format!("bytes */{known_total}"));
-            fields.extend(value.ok().map(|value| (CONTENT_RANGE, value)));
-            set_length(&mut fields, Some(0));
-            return Selected { status: StatusCode::RANGE_NOT_SATISFIABLE, fields, segments: None };
+            headers.extend(value.ok().map(|value| (CONTENT_RANGE, value)));
+            set_length(&mut headers, Some(0));
+            return Selection { status: StatusCode::RANGE_NOT_SATISFIABLE, headers, segments: None };
         }
     };
-    Selected { status, fields, segments: Some(segments) }
+    Selection { status, headers, segments: Some(segments) }
 }
 
 #[cfg(test)]
@@ -183,20 +214,20 @@ mod tests {
     #[test]
     fn several_ranges_have_one_content_type() {
         let url = Url::parse("http://example.org/a.deb").unwrap();
-        let asked = Asked {
+        let request = ClientRequest {
             method: Method::GET,
             url: url.clone(),
             key: url,
             sources: Vec::new(),
-            fields: HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0,5-6"))]),
+            headers: HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0,5-6"))]),
             line: None,
             client: None,
         };
-        let fields = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/x-deb"))]);
-        let head = Head { status: StatusCode::OK, fields: fields.clone() };
-        let selected = select(&asked, &head, Some(1000), fields);
+        let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/x-deb"))]);
+        let head = Head { status: StatusCode::OK, headers: headers.clone() };
+        let selected = select(&request, &head, Some(1000), headers);
         assert_eq!(selected.status, StatusCode::PARTIAL_CONTENT);
-        let kinds: Vec<_> = selected.fields.get_all(CONTENT_TYPE).iter().map(|kind| kind.to_str().unwrap()).collect();
+        let kinds: Vec<_> = selected.headers.get_all(CONTENT_TYPE).iter().map(|kind| kind.to_str().unwrap()).collect();
         assert!(matches!(kinds[..], [kind] if kind.starts_with("multipart/byteranges")), "{kinds:?}");
     }
 }

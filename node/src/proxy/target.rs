@@ -40,12 +40,12 @@ pub enum Target {
 pub fn parse_target(
     method: &Method,
     uri: &Uri,
-    fields: &HeaderMap,
+    headers: &HeaderMap,
     is_repo: impl Fn(&str) -> bool,
     is_own_name: impl Fn(&str) -> bool,
     local: Option<SocketAddr>,
 ) -> Result<Target, Fault> {
-    let mut hosts = fields.get_all(HOST).iter();
+    let mut hosts = headers.get_all(HOST).iter();
     let host = hosts.next();
     if hosts.next().is_some() {
         return Err(Fault::bad_request("more than one Host header"));
@@ -72,7 +72,7 @@ pub fn parse_target(
         return target;
     }
     if first.is_empty() && !rest.starts_with('/') || first == "-" {
-        let own = is_for_programs(path) || host.is_none_or(|host| is_own_host(host, &is_own_name));
+        let own = is_machine_endpoint(path) || host.is_none_or(|host| is_own_host(host, &is_own_name));
         return Ok(if own { Target::Own(path.to_owned()) } else { Target::Foreign(path.to_owned()) });
     }
     if host.is_some_and(|host| Url::from_parts(false, host, "/").is_err()) {
@@ -90,11 +90,11 @@ pub fn parse_target(
     }
     // Another proxy is treating this node as the origin server. Squid does this on parent connections that were opened
     // before it reloaded its configuration.
-    if let Some(host) = host.filter(|host| fields.contains_key(VIA) && !is_here(host, &is_own_name, local)) {
+    if let Some(host) = host.filter(|host| headers.contains_key(VIA) && !is_this_node(host, &is_own_name, local)) {
         return url(false, host, path);
     }
     match first {
-        "" => Err(names_nothing(path)),
+        "" => Err(unknown_path(path)),
         "v2" => Ok(Target::Registry(path.to_owned())),
         _ => Ok(Target::Above(path.to_owned())),
     }
@@ -107,7 +107,7 @@ pub fn at_short_name(path: &str) -> Option<Url> {
 }
 
 /// Returns the error for a path that matches no repository or host.
-pub fn names_nothing(path: &str) -> Fault {
+pub fn unknown_path(path: &str) -> Fault {
     let first = path.trim_start_matches('/').split(['/', '?']).next().unwrap_or_default();
     Fault::bad_request(format!(
         "/{first} is neither a configured repository nor a host name. Request /HOST/PATH or \
@@ -155,19 +155,22 @@ fn list(target: &str) -> Option<Result<Target, Fault>> {
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
     // Clients that join a base URL and a path may have two slashes between them.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
-    let ["-", "list", named @ ..] = &segments[..] else { return None };
+    let ["-", "list", classification @ ..] = &segments[..] else { return None };
     let malformed = || {
         Fault::bad_request(
             "expected /-/list/https/HOST/PATH-OF-THE-LIST/-/FILE, or the same path with http instead of https",
         )
     };
     // Split at the last `-` segment, because the mirror list's own path may contain one too.
-    let parts = named.iter().rposition(|segment| *segment == "-").map(|at| (&named[..at], &named[at + 1..]));
+    let parts = classification
+        .iter()
+        .rposition(|segment| *segment == "-")
+        .map(|at| (&classification[..at], &classification[at + 1..]));
     let Some((["http" | "https", host, list @ ..], rest)) = parts else { return Some(Err(malformed())) };
     let is_countme = |part: &&str| !part.starts_with("countme=");
     let query = query.map(|query| query.split('&').filter(is_countme).collect::<Vec<_>>().join("&"));
     let query = query.filter(|query| !query.is_empty()).map(|query| format!("?{query}")).unwrap_or_default();
-    let list = Url::from_parts(named[0] == "https", host, &format!("/{}{query}", list.join("/")));
+    let list = Url::from_parts(classification[0] == "https", host, &format!("/{}{query}", list.join("/")));
     let slash = if path.ends_with('/') && !rest.is_empty() { "/" } else { "" };
     Some(list.map(|list| Target::List { list, rest: format!("/{}{slash}", rest.join("/")) }).map_err(Fault::from))
 }
@@ -186,11 +189,11 @@ fn tunnel(uri: &Uri) -> Result<Target, Fault> {
 
 /// Returns whether a page is meant for programs such as clients, load balancers and Prometheus. All other pages under
 /// `/-/` describe the site and must be protected against DNS rebinding.
-fn is_for_programs(path: &str) -> bool {
+fn is_machine_endpoint(path: &str) -> bool {
     const PAGES: [&str; 6] = ["/-/health", "/-/metrics", "/-/clients", "/-/proxy.pac", "/-/setup", "/-/setup.sh"];
-    const FOLDERS: [&str; 5] = ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
+    const DIRS: [&str; 5] = ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
     let path = path.split('?').next().unwrap_or_default();
-    PAGES.contains(&path) || FOLDERS.iter().any(|folder| path.starts_with(folder))
+    PAGES.contains(&path) || DIRS.iter().any(|dir| path.starts_with(dir))
 }
 
 fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
@@ -201,7 +204,7 @@ fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
 }
 
 /// Returns whether this host and port refer to this node.
-fn is_here(host: &str, is_own_name: impl Fn(&str) -> bool, local: Option<SocketAddr>) -> bool {
+fn is_this_node(host: &str, is_own_name: impl Fn(&str) -> bool, local: Option<SocketAddr>) -> bool {
     let Ok(url) = Url::from_parts(false, host, "/") else { return true };
     match url.host().parse::<IpAddr>() {
         Ok(ip) => local.is_none_or(|local| local.ip().to_canonical() == ip && local.port() == url.port()),
@@ -214,23 +217,24 @@ mod tests {
     use super::*;
 
     fn parse(method: &str, uri: &str, hosts: &[&'static str]) -> Result<Target, String> {
-        let mut fields = HeaderMap::new();
+        let mut headers = HeaderMap::new();
         for host in hosts {
-            fields.append(HOST, HeaderValue::from_static(host));
+            headers.append(HOST, HeaderValue::from_static(host));
         }
         let method: Method = method.parse().unwrap();
         let uri: Uri = uri.parse().map_err(|e| format!("uri: {e}"))?;
         let local = "192.0.2.1:3142".parse().ok();
-        parse_target(&method, &uri, &fields, |n| n == "fedora", |n| n == "lab1" || n == "localhost", local)
+        parse_target(&method, &uri, &headers, |n| n == "fedora", |n| n == "lab1" || n == "localhost", local)
             .map_err(|f| f.to_string())
     }
 
     #[test]
     fn bare_path_from_another_proxy_is_resolved_with_host_header() {
         let by_proxy = |host: &'static str, path: &'static str| {
-            let fields = [(HOST, HeaderValue::from_static(host)), (VIA, HeaderValue::from_static("1.1 squid"))];
-            let (fields, local) = (fields.into_iter().collect(), "192.0.2.1:3142".parse().ok());
-            parse_target(&Method::GET, &Uri::from_static(path), &fields, |n| n == "fedora", |n| n == "lab1", local).ok()
+            let headers = [(HOST, HeaderValue::from_static(host)), (VIA, HeaderValue::from_static("1.1 squid"))];
+            let (headers, local) = (headers.into_iter().collect(), "192.0.2.1:3142".parse().ok());
+            parse_target(&Method::GET, &Uri::from_static(path), &headers, |n| n == "fedora", |n| n == "lab1", local)
+                .ok()
         };
         let resource = |url: &str| Some(Target::Resource(Url::parse(url).unwrap()));
         assert_eq!(by_proxy("example.org", "/pool/a.deb?x"), resource("http://example.org/pool/a.deb?x"));

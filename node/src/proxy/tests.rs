@@ -11,8 +11,8 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::family::cache_key;
-use crate::fetch::Flaw;
-use crate::fetch::tests::handles_in;
+use crate::fetch::HoldBackReason;
+use crate::fetch::tests::services_in;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 
@@ -36,7 +36,7 @@ impl Lab {
     pub(super) async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_800_000_000_000));
-        let proxy = Proxy::new(handles_in(&dir, &clock));
+        let proxy = Proxy::new(services_in(&dir, &clock));
         let files = Arc::<Mutex<BTreeMap<String, (u8, String)>>>::default();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (host, has) = (server.local_addr().unwrap().to_string(), files.clone());
@@ -46,7 +46,7 @@ impl Lab {
                 let length = stream.read(&mut request).await.unwrap_or(0);
                 let request = String::from_utf8_lossy(&request[..length]).into_owned();
                 let file = request.split(' ').nth(1).and_then(|path| has.lock().get(path).cloned());
-                let answer = match file {
+                let response = match file {
                     Some((_, body)) if body == BUSY => {
                         "503 Busy\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".to_owned()
                     }
@@ -58,7 +58,7 @@ impl Lab {
                     }
                     None => "404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".to_owned(),
                 };
-                let _ = stream.write_all(format!("HTTP/1.1 {answer}").as_bytes()).await;
+                let _ = stream.write_all(format!("HTTP/1.1 {response}").as_bytes()).await;
             }
         });
         Self { proxy, clock, files, host, _dir: dir }
@@ -81,26 +81,26 @@ impl Lab {
         files.insert(ROOT.to_owned(), (day, root));
     }
 
-    pub(super) fn asked(&self, path: &str, fields: HeaderMap) -> Asked {
+    pub(super) fn client_request(&self, path: &str, headers: HeaderMap) -> ClientRequest {
         let url = Url::parse(&format!("http://{}{path}", self.host)).unwrap();
         let (key, sources) = (cache_key(&url), vec![url.clone()]);
-        Asked { method: Method::GET, key, sources, url, fields, line: None, client: None }
+        ClientRequest { method: Method::GET, key, sources, url, headers, line: None, client: None }
     }
 
     /// Sends a request with one header, and returns the status and modification day of the response.
-    async fn answer(&self, path: &str, field: HeaderName, value: &str) -> (u16, Option<u8>) {
-        let fields = HeaderMap::from_iter([(field, value.parse().unwrap())]);
-        let reply = self.proxy.answer(self.asked(path, fields), None).await;
+    async fn respond(&self, path: &str, header: HeaderName, value: &str) -> (u16, Option<u8>) {
+        let headers = HeaderMap::from_iter([(header, value.parse().unwrap())]);
+        let reply = self.proxy.handle(self.client_request(path, headers), None).await;
         (reply.status.as_u16(), day_of(&reply))
     }
 
     /// Requests a file, waits until the node has downloaded and parsed it, and returns its modification day.
     async fn day(&self, path: &str) -> Option<u8> {
-        let asked = self.asked(path, HeaderMap::new());
-        let url = asked.url.clone();
+        let request = self.client_request(path, HeaderMap::new());
+        let url = request.url.clone();
         let mut read = self.proxy.handles().options.generations.changes();
-        let reply = self.proxy.answer(asked, None).await;
-        let wanted = self.proxy.snapshots.wanted(&url, &classify(&url), None).await;
+        let reply = self.proxy.handle(request, None).await;
+        let wanted = self.proxy.snapshots.expected_content(&url, &classify(&url), None).await;
         if let Some(download) = self.proxy.handles().downloads.join(&wanted.key(&url)) {
             download.completed().await;
         }
@@ -111,8 +111,8 @@ impl Lab {
     }
 }
 
-fn day_of(reply: &Reply) -> Option<u8> {
-    reply.fields.get(LAST_MODIFIED)?.to_str().unwrap()[5..7].parse().ok()
+fn day_of(reply: &ProxyResponse) -> Option<u8> {
+    reply.headers.get(LAST_MODIFIED)?.to_str().unwrap()[5..7].parse().ok()
 }
 
 fn date(day: u8) -> String {
@@ -127,7 +127,7 @@ async fn upstream_rollback_is_served_after_hold_back() {
     assert_eq!((lab.day(ROOT).await, lab.day(LIST).await), (Some(2), Some(2)));
     lab.publish(1, &[LIST]);
     assert_eq!(lab.day(ROOT).await, Some(2), "it may be a mirror that lags");
-    lab.clock.advance(Flaw::Older.limit());
+    lab.clock.advance(HoldBackReason::Older.limit());
     assert_eq!((lab.day(ROOT).await, lab.day(LIST).await), (Some(1), Some(1)));
     // A cached file that is not valid metadata is replaced immediately, even by an older version.
     lab.files.lock().insert(ROOT.to_owned(), (3, "{\"error\": \"log in\"}".to_owned()));
@@ -144,7 +144,7 @@ async fn a_repository_that_became_a_web_page_is_no_longer_called_current() {
     let page = "<!DOCTYPE html><title>We have moved</title>".to_owned();
     lab.files.lock().insert(ROOT.to_owned(), (2, page));
     assert_eq!(lab.day(ROOT).await, Some(1), "it may be a captive portal's");
-    lab.clock.advance(Flaw::Page.limit());
+    lab.clock.advance(HoldBackReason::Page.limit());
     assert_eq!(lab.day(ROOT).await, Some(2), "clients hear what upstream says");
     assert_eq!(lab.day(LIST).await, Some(1), "what the stored root names is there for who has it");
     lab.publish(3, &[LIST]);
@@ -162,7 +162,7 @@ async fn missing_file_delays_new_generation_for_limited_time() {
     lab.publish(2, &[LIST, NAMES]);
     lose(NAMES);
     assert_eq!(lab.day(ROOT).await, Some(1), "a mirror may be getting it just now");
-    lab.clock.advance(Flaw::Lacking.limit());
+    lab.clock.advance(HoldBackReason::Lacking.limit());
     assert_eq!((lab.day(ROOT).await, lab.day(LIST).await, lab.day(NAMES).await), (Some(2), Some(2), None));
     lab.publish(3, &[LIST, NAMES]);
     lose(NAMES);
@@ -173,9 +173,9 @@ async fn missing_file_delays_new_generation_for_limited_time() {
     lab.publish(4, &[LIST, NAMES]);
     lab.files.lock().insert(LIST.to_owned(), (3, list.1 + "\n"));
     assert_eq!(lab.day(ROOT).await, Some(3));
-    lab.clock.advance(Flaw::Lacking.limit());
+    lab.clock.advance(HoldBackReason::Lacking.limit());
     assert_eq!(lab.day(ROOT).await, Some(3));
-    lab.clock.advance(Flaw::Unfinished.limit());
+    lab.clock.advance(HoldBackReason::Unfinished.limit());
     assert_eq!(lab.day(ROOT).await, Some(4));
 }
 
@@ -189,15 +189,15 @@ async fn client_with_newer_or_partial_copy_gets_no_outdated_bytes() {
     put(PACKAGE, 2, "second");
     assert_eq!(lab.day(PACKAGE).await, Some(1), "upstream has said that it is good for a while");
     let newest = format!("{} GMT", date(2));
-    assert_eq!(lab.answer(PACKAGE, IF_MODIFIED_SINCE, &newest).await, (304, Some(2)));
+    assert_eq!(lab.respond(PACKAGE, IF_MODIFIED_SINCE, &newest).await, (304, Some(2)));
     put(PACKAGE, 3, "third, and longer");
-    assert_eq!(lab.answer(PACKAGE, RANGE, "bytes=10-").await.1, Some(3));
+    assert_eq!(lab.respond(PACKAGE, RANGE, "bytes=10-").await.1, Some(3));
 
     // A client must not get a range of a possibly different version when upstream cannot revalidate it.
     lab.publish(1, &[LIST]);
     assert_eq!(lab.day(ROOT).await, Some(1));
     put(ROOT, 2, BUSY);
     for range in ["bytes=2-", "bytes=2000-"] {
-        assert_eq!(lab.answer(ROOT, RANGE, range).await, (200, Some(1)), "{range}");
+        assert_eq!(lab.respond(ROOT, RANGE, range).await, (200, Some(1)), "{range}");
     }
 }

@@ -9,17 +9,17 @@ use http::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
 
-use super::{Asked, Content, Proxy, Reply, Stored};
+use super::{ClientRequest, Content, Proxy, ProxyResponse, StoredContent};
 use crate::fault::{Cause, Fault};
 use crate::fetch::Download;
 use crate::telemetry::Outcome;
 
-impl Asked {
+impl ClientRequest {
     /// Returns this request as a GET without ranges and conditions.
     pub(crate) fn for_whole_content(&self) -> Self {
         let mut whole = Self { method: Method::GET, line: None, ..self.clone() };
         for name in [RANGE, IF_RANGE, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE] {
-            whole.fields.remove(name);
+            whole.headers.remove(name);
         }
         whole
     }
@@ -36,7 +36,7 @@ impl Proxy {
         loop {
             let chunk = match content {
                 Content::Text(text) => (at < text.len() as u64).then(|| text.clone()),
-                Content::Stored(Stored { entry, blob }, _) if at < blob.len() => {
+                Content::Stored(StoredContent { entry, blob }, _) if at < blob.len() => {
                     let chunk = blob.bytes(at..blob.len()).await;
                     Some(chunk.inspect_err(|fault| _ = self.handles().store.drop_damaged(entry, fault))?)
                 }
@@ -59,10 +59,10 @@ impl Proxy {
     ///
     /// # Errors
     /// See `read_whole`.
-    pub(crate) async fn buffer(&self, reply: &mut Reply, max: u64) -> Result<Bytes, Fault> {
+    pub(crate) async fn buffer(&self, reply: &mut ProxyResponse, max: u64) -> Result<Bytes, Fault> {
         let bytes = Bytes::from(self.read_whole(&mut reply.content, max).await?.concat());
-        reply.fields.remove(ACCEPT_RANGES);
-        reply.fields.insert(CONTENT_LENGTH, bytes.len().into());
+        reply.headers.remove(ACCEPT_RANGES);
+        reply.headers.insert(CONTENT_LENGTH, bytes.len().into());
         reply.content = Content::Text(bytes.clone());
         Ok(bytes)
     }
@@ -73,12 +73,12 @@ impl Proxy {
     /// See `read_whole`.
     pub(crate) async fn buffered_reply(
         &self,
-        asked: &Asked,
+        request: &ClientRequest,
         download: &Arc<Download>,
         outcome: Outcome,
         max: u64,
-    ) -> Result<Reply, Fault> {
-        let mut reply = self.growing_reply(&asked.for_whole_content(), download, outcome);
+    ) -> Result<ProxyResponse, Fault> {
+        let mut reply = self.partial_object_response(&request.for_whole_content(), download, outcome);
         self.buffer(&mut reply, max).await?;
         Ok(reply)
     }

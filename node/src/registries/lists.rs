@@ -8,15 +8,15 @@ use super::name::at_node;
 use crate::content::Url;
 use crate::family::classify;
 use crate::fault::Fault;
-use crate::proxy::{Asked, Proxy, Reply};
+use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
 use crate::upstream::resolve;
 
 /// Returns one page of a list.
-pub(super) async fn get(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
-    let mut reply = proxy.pass_own(asked, &classify(&asked.url).wanted()).await?;
-    if let Entry::Occupied(mut links) = reply.fields.entry(LINK) {
+pub(super) async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+    let mut reply = proxy.pass_through_unshared(request, &classify(&request.url).expected_content()).await?;
+    if let Entry::Occupied(mut links) = reply.headers.entry(LINK) {
         for link in links.iter_mut() {
-            if let Some(rewritten) = rewrite_links(link, &asked.url) {
+            if let Some(rewritten) = rewrite_links(link, &request.url) {
                 *link = rewritten;
             }
         }

@@ -8,34 +8,34 @@ use serde::de::IgnoredAny;
 use sha2::{Digest as _, Sha256, Sha512};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::InRegistry;
+use crate::family::RegistryPath;
 use crate::fault::{Cause, Fault};
-use crate::proxy::{Asked, Proxy, Reply};
+use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
 
 /// Returns the manifest with this digest, which the URL names. A damaged copy in the cache is replaced.
-pub(super) async fn get(proxy: &Proxy, asked: &Asked, digest: &Digest) -> Result<Reply, Fault> {
-    match read_and_verify(proxy, asked, digest).await {
-        Err(Fault { cause: Cause::Corrupt { .. }, .. }) => read_and_verify(proxy, asked, digest).await,
+pub(super) async fn get(proxy: &Proxy, request: &ClientRequest, digest: &Digest) -> Result<ProxyResponse, Fault> {
+    match read_and_verify(proxy, request, digest).await {
+        Err(Fault { cause: Cause::Corrupt { .. }, .. }) => read_and_verify(proxy, request, digest).await,
         reply => reply,
     }
 }
 
-async fn read_and_verify(proxy: &Proxy, asked: &Asked, digest: &Digest) -> Result<Reply, Fault> {
-    let mut reply = proxy.answer(asked.for_whole_content(), None).await;
+async fn read_and_verify(proxy: &Proxy, request: &ClientRequest, digest: &Digest) -> Result<ProxyResponse, Fault> {
+    let mut reply = proxy.handle(request.for_whole_content(), None).await;
     if reply.status != StatusCode::OK {
         return Ok(reply);
     }
-    let bytes = proxy.buffer(&mut reply, InRegistry::MANIFEST_MAX).await?;
+    let bytes = proxy.buffer(&mut reply, RegistryPath::MANIFEST_MAX).await?;
     let got = digest_of(digest.algorithm(), &bytes);
     if got.as_ref() != Some(digest) {
-        let (host, expected) = (asked.url.host().into(), digest.to_string().into());
+        let (host, expected) = (request.url.host().into(), digest.to_string().into());
         let got = got.map(|got| got.to_string()).unwrap_or_default().into();
         return Err(Fault::new(Cause::WrongDigest { host, expected, got }));
     }
     // Derive the media type from the content, because a manifest that was first requested as a blob was cached without
     // one.
     if let Some(kind) = kind_of(&bytes) {
-        reply.fields.insert(CONTENT_TYPE, kind);
+        reply.headers.insert(CONTENT_TYPE, kind);
     }
     Ok(reply)
 }

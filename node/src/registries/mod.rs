@@ -16,20 +16,20 @@ use std::cmp::Ordering;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-pub use name::Wanted;
+pub use name::RegistryRequest;
 
 use crate::content::{Digest, Url};
-use crate::family::{InRegistry, Kind};
-use crate::proxy::{Asked, Content, Proxy, Reply};
+use crate::family::{Kind, RegistryPath};
+use crate::proxy::{ClientRequest, Content, Proxy, ProxyResponse};
 use crate::telemetry::Outcome;
 use crate::upstream::registry;
 
 const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
 /// Returns the response to the API version check, `GET /v2/`.
-pub fn presence() -> Reply {
-    let mut reply = Reply::text(StatusCode::OK, "{}", Outcome::Own);
-    reply.fields = HeaderMap::from_iter([
+pub fn version_check_response() -> ProxyResponse {
+    let mut reply = ProxyResponse::text(StatusCode::OK, "{}", Outcome::Own);
+    reply.headers = HeaderMap::from_iter([
         (CONTENT_TYPE, HeaderValue::from_static("application/json")),
         (HeaderName::from_static("docker-distribution-api-version"), HeaderValue::from_static("registry/2.0")),
     ]);
@@ -37,57 +37,61 @@ pub fn presence() -> Reply {
 }
 
 /// Handles a request for a manifest, blob or list in a registry.
-pub async fn answer(proxy: &Proxy, asked: Asked) -> Reply {
-    if asked.method != Method::GET && asked.method != Method::HEAD {
-        let mut reply =
-            refusal(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", "this registry mirror only supports pulling images");
-        reply.fields.insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+pub async fn handle(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
+    if request.method != Method::GET && request.method != Method::HEAD {
+        let mut reply = error_response(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "UNSUPPORTED",
+            "this registry mirror only supports pulling images",
+        );
+        reply.headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return reply;
     }
-    let url = asked.url.clone();
-    let content = InRegistry::at(url.path());
+    let url = request.url.clone();
+    let content = RegistryPath::parse(url.path());
     let (kind, digest) = (content.map_or(Kind::List, |content| content.kind), content.and_then(|it| it.digest()));
     if kind == Kind::Manifest {
-        share_limit(proxy, &url);
+        share_rate_limit(proxy, &url);
     }
     let answered = match (kind, &digest) {
-        (Kind::Manifest, Some(digest)) => manifest::get(proxy, &asked, digest).await,
-        (Kind::Manifest, None) => tags::manifest(proxy, &asked).await,
-        (Kind::Blob, _) => Ok(proxy.answer(asked, None).await),
-        (Kind::List, _) => lists::get(proxy, &asked).await,
+        (Kind::Manifest, Some(digest)) => manifest::get(proxy, &request, digest).await,
+        (Kind::Manifest, None) => tags::manifest(proxy, &request).await,
+        (Kind::Blob, _) => Ok(proxy.handle(request, None).await),
+        (Kind::List, _) => lists::get(proxy, &request).await,
     };
-    let mut reply = answered.unwrap_or_else(|fault| proxy.refuse(&fault, &url));
-    if is_of_use(reply.status) {
-        reply.fields.extend(digest.and_then(|digest| named(&digest)));
+    let mut reply = answered.unwrap_or_else(|fault| proxy.error_response(&fault, &url));
+    if is_usable(reply.status) {
+        reply.headers.extend(digest.and_then(|digest| named(&digest)));
         return reply;
     }
-    share_limit(proxy, &url);
+    share_rate_limit(proxy, &url);
     if kind == Kind::Blob && reply.status == StatusCode::TOO_MANY_REQUESTS {
         return rate_limited(&url, &reply);
     }
-    absent(&url, reply)
+    not_found(&url, reply)
 }
 
 /// Passes a registry's 429 on, with the time after which the client can retry.
-fn rate_limited(url: &Url, reply: &Reply) -> Reply {
-    let mut limited = refusal(reply.status, "TOOMANYREQUESTS", &format!("{} responded with 429", url.authority()));
-    limited.fields.extend(reply.fields.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
+fn rate_limited(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
+    let mut limited =
+        error_response(reply.status, "TOOMANYREQUESTS", &format!("{} responded with 429", url.authority()));
+    limited.headers.extend(reply.headers.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
     limited
 }
 
 /// Synchronises a registry's rate limit backoff with the other nodes, because they share one public address.
-fn share_limit(proxy: &Proxy, url: &Url) {
+fn share_rate_limit(proxy: &Proxy, url: &Url) {
     let (upstreams, site, registry) = (&proxy.handles().upstreams, &proxy.handles().site, registry(url));
-    let (here, elsewhere) = (upstreams.left_alone(url), site.left_alone(&registry));
+    let (here, elsewhere) = (upstreams.remaining_backoff(url), site.remaining_backoff(&registry));
     match here.cmp(&elsewhere) {
-        Ordering::Less => upstreams.leave_alone(url, elsewhere),
-        Ordering::Greater => site.leave_alone(&registry, here),
+        Ordering::Less => upstreams.back_off(url, elsewhere),
+        Ordering::Greater => site.back_off(&registry, here),
         Ordering::Equal => {}
     }
 }
 
 /// Returns whether the status is a success, or results from the client's own conditions or ranges.
-fn is_of_use(status: StatusCode) -> bool {
+fn is_usable(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200 | 206 | 304 | 412 | 416)
 }
 
@@ -95,7 +99,7 @@ fn named(digest: &Digest) -> Option<(HeaderName, HeaderValue)> {
     Some((DIGEST, HeaderValue::try_from(digest.to_string()).ok()?))
 }
 
-fn absent(url: &Url, reply: Reply) -> Reply {
+fn not_found(url: &Url, reply: ProxyResponse) -> ProxyResponse {
     let why = match (reply.status.as_u16(), &reply.content) {
         // Forward the registry's own 404 unchanged.
         (404, _) => return reply,
@@ -103,13 +107,13 @@ fn absent(url: &Url, reply: Reply) -> Reply {
         (_, Content::Text(text)) => String::from_utf8_lossy(text).split_whitespace().collect::<Vec<_>>().join(" "),
         (status, _) => format!("{} responded with {status}", url.authority()),
     };
-    refusal(StatusCode::NOT_FOUND, "NAME_UNKNOWN", &why)
+    error_response(StatusCode::NOT_FOUND, "NAME_UNKNOWN", &why)
 }
 
 /// Builds an error response in the JSON format that registries use.
-fn refusal(status: StatusCode, code: &str, message: &str) -> Reply {
+fn error_response(status: StatusCode, code: &str, message: &str) -> ProxyResponse {
     let text = serde_json::json!({"errors": [{"code": code, "message": message}]}).to_string();
-    let mut reply = Reply::text(status, text, Outcome::Pass);
-    reply.fields.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let mut reply = ProxyResponse::text(status, text, Outcome::Pass);
+    reply.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     reply
 }

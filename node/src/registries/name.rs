@@ -3,7 +3,7 @@
 use percent_encoding::percent_decode_str;
 
 use crate::content::Url;
-use crate::family::{InRegistry, Kind};
+use crate::family::{Kind, RegistryPath};
 
 /// The names of Docker Hub in image references. They are only aliases; content is fetched from `HUB_SERVER`.
 const HUB: [&str; 2] = [concat!("docker", ".io"), concat!("index.docker", ".io")];
@@ -11,23 +11,23 @@ const HUB_SERVER: &str = concat!("registry-1.docker", ".io");
 
 /// The resource that a request under `/v2/` addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wanted {
+pub enum RegistryRequest {
     /// The API version check, with which clients detect a registry.
-    Presence,
+    VersionCheck,
     /// The content at this URL of a registry.
     Content(Url),
 }
 
-impl Wanted {
+impl RegistryRequest {
     /// Parses a path and query. containerd and Docker name the registry with `?ns=REGISTRY`, which takes precedence.
     /// podman is configured to put the registry into the path, before the repository. The default is Docker Hub, where
     /// the first component of a name never looks like a host name.
     pub fn read(path_and_query: &str) -> Option<Self> {
         let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
         if matches!(path, "/v2" | "/v2/") {
-            return Some(Self::Presence);
+            return Some(Self::VersionCheck);
         }
-        let kind = InRegistry::at(path)?.kind;
+        let kind = RegistryPath::parse(path)?.kind;
         let rest = path.strip_prefix("/v2/")?;
         let (first, below) = rest.split_once('/')?;
         let named = query.split('&').find_map(|parameter| parameter.strip_prefix("ns="));
@@ -41,7 +41,7 @@ impl Wanted {
             None => (HUB_SERVER, rest),
         };
         // Docker Hub's official images are named without their `library/` namespace.
-        let folder = if registry == HUB_SERVER && InRegistry::at(&format!("/v2/{rest}"))?.is_of_one_part() {
+        let dir = if registry == HUB_SERVER && RegistryPath::parse(&format!("/v2/{rest}"))?.lacks_namespace() {
             "library/"
         } else {
             ""
@@ -50,8 +50,8 @@ impl Wanted {
         let is_kept = |parameter: &&str| kind == Kind::List && !parameter.is_empty() && !parameter.starts_with("ns=");
         let query = query.split('&').filter(is_kept).collect::<Vec<_>>().join("&");
         let separator = if query.is_empty() { "" } else { "?" };
-        let url = Url::from_parts(true, registry, &format!("/v2/{folder}{rest}{separator}{query}")).ok()?;
-        InRegistry::at(url.path()).is_some().then_some(Self::Content(url))
+        let url = Url::from_parts(true, registry, &format!("/v2/{dir}{rest}{separator}{query}")).ok()?;
+        RegistryPath::parse(url.path()).is_some().then_some(Self::Content(url))
     }
 }
 
@@ -62,7 +62,7 @@ fn server_of(registry: &str) -> &str {
 
 /// Returns the path and query with which a client requests a registry's URL from a node, or `None` for any other URL.
 pub(super) fn at_node(url: &Url) -> Option<String> {
-    InRegistry::at(url.path()).filter(|_| url.is_https())?;
+    RegistryPath::parse(url.path()).filter(|_| url.is_https())?;
     let separator = if url.query().is_some() { '&' } else { '?' };
     Some(format!("{}{separator}ns={}", url.path_and_query(), url.authority()))
 }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     fn assert_reads(path: &str, url: &str) {
-        assert_eq!(Wanted::read(path), Some(Wanted::Content(Url::parse(url).unwrap())), "{path}");
+        assert_eq!(RegistryRequest::read(path), Some(RegistryRequest::Content(Url::parse(url).unwrap())), "{path}");
     }
 
     #[test]
@@ -107,7 +107,7 @@ mod tests {
         ] {
             assert_reads(&path, url);
         }
-        assert_eq!(Wanted::read("/v2/"), Some(Wanted::Presence));
+        assert_eq!(RegistryRequest::read("/v2/"), Some(RegistryRequest::VersionCheck));
         for none in [
             "/v2/a",
             "/v2/pool/a_1_amd64.deb",
@@ -117,7 +117,7 @@ mod tests {
             "/v2/a/manifests/latest?ns=user@host",
             "/v2/a/manifests/latest?ns=a%00b",
         ] {
-            assert_eq!(Wanted::read(none), None, "{none}");
+            assert_eq!(RegistryRequest::read(none), None, "{none}");
         }
     }
 }

@@ -11,104 +11,109 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::{DIGEST, manifest, named};
 use crate::content::{Digest, Url};
-use crate::family::{Class, InRegistry, Wanted, Which, classify};
+use crate::family::{Class, ExpectedContent, RegistryPath, VersionSelector, classify};
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Fetch, own_fields};
-use crate::proxy::{Asked, Content, DerivedEntry, Proxy, Reply};
-use crate::repository::Named;
+use crate::fetch::{FetchRequest, node_request_headers};
+use crate::proxy::{ClientRequest, Content, DerivedEntry, Proxy, ProxyResponse};
+use crate::repository::ResolvedUrl;
 use crate::store::{Entry, Head};
 use crate::telemetry::Outcome;
-use crate::upstream::{Answer, Request};
+use crate::upstream::{Request, UpstreamResponse};
 
 /// How long to wait for the registry if the tag's last manifest is cached.
-const LAST_AFTER: Duration = Duration::from_secs(5);
+const SERVE_LAST_AFTER: Duration = Duration::from_secs(5);
 
 /// Serves the manifest that a tag currently points to.
-pub(super) async fn manifest(proxy: &Proxy, asked: &Asked) -> Result<Reply, Fault> {
-    if asked.fields.contains_key(AUTHORIZATION) {
-        return Ok(proxy.answer(asked.clone(), None).await);
+pub(super) async fn manifest(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+    if request.headers.contains_key(AUTHORIZATION) {
+        return Ok(proxy.handle(request.clone(), None).await);
     }
-    let last = Last::of(&asked.url)?;
+    let last = LastManifest::of(&request.url)?;
     let known = last.find(proxy).await;
-    let digest = match ask(proxy, asked, known.is_some()).await {
-        Ok(answer) if answer.status == StatusCode::OK => match digest_in(&answer) {
+    let digest = match resolve_tag(proxy, request, known.is_some()).await {
+        Ok(response) if response.status == StatusCode::OK => match digest_in(&response) {
             Some(digest) => digest,
             // Some old registries do not send `Docker-Content-Digest`.
-            None => return proxy.pass_own(asked, &classify(&asked.url).wanted()).await,
+            None => return proxy.pass_through_unshared(request, &classify(&request.url).expected_content()).await,
         },
-        Ok(answer) if !is_silence(answer.status) => {
+        Ok(response) if !is_inconclusive(response.status) => {
             last.forget(proxy).await;
             // This is a response to HEAD, so the body that `Content-Length` announces is missing.
-            let mut reply = Reply { content: Content::Text(Bytes::new()), ..proxy.passed_reply(answer) };
-            reply.fields.remove(CONTENT_LENGTH);
+            let mut reply =
+                ProxyResponse { content: Content::Text(Bytes::new()), ..proxy.pass_through_response(response) };
+            reply.headers.remove(CONTENT_LENGTH);
             return Ok(reply);
         }
         silent => {
-            let status = |answer: Answer| Fault::status(asked.url.host(), answer.status, &answer.fields);
+            let status =
+                |response: UpstreamResponse| Fault::status(request.url.host(), response.status, &response.headers);
             let fault = silent.map_or_else(|fault| fault, status);
             let known = match known {
                 Some(entry) => Some((entry.head.clone(), entry.digest.clone())),
-                None => last.find_at_peers(proxy, asked).await,
+                None => last.find_at_peers(proxy, request).await,
             };
-            let known = known.filter(|(head, _)| is_accepted(&asked.fields, head));
-            tracing::debug!(url = %asked.url, %fault, "cannot revalidate the tag; using its last known digest, if any");
+            let known = known.filter(|(head, _)| is_accepted(&request.headers, head));
+            tracing::debug!(url = %request.url, %fault, "cannot revalidate the tag; using its last known digest, if any");
             known.and_then(|(_, digest)| digest).ok_or(fault)?
         }
     };
-    let url = by_digest(&asked.url, &digest)?;
-    let asked = Asked { url: url.clone(), key: url.clone(), sources: vec![url], line: None, ..asked.clone() };
-    let mut reply = manifest::get(proxy, &asked, &digest).await?;
-    reply.fields.extend(named(&digest));
+    let url = by_digest(&request.url, &digest)?;
+    let request =
+        ClientRequest { url: url.clone(), key: url.clone(), sources: vec![url], line: None, ..request.clone() };
+    let mut reply = manifest::get(proxy, &request, &digest).await?;
+    reply.headers.extend(named(&digest));
     last.remember(proxy, &digest).await;
     Ok(reply)
 }
 
 /// Sends a HEAD request for the tag. With `has_last`, fails fast if the registry is slow or down.
-async fn ask(proxy: &Proxy, asked: &Asked, has_last: bool) -> Result<Answer, Fault> {
-    let mut fields = own_fields();
-    fields.extend(proxy.handles().hops.passed(&asked.fields));
+async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bool) -> Result<UpstreamResponse, Fault> {
+    let mut headers = node_request_headers();
+    headers.extend(proxy.handles().hops.forwarded_headers(&client_request.headers));
     // The digest of a tag may depend on the manifest formats that the client accepts.
-    let accepted = asked.fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
-    fields.extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
-    let request = Request::new(Method::HEAD, asked.url.clone(), fields);
+    let accepted =
+        client_request.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
+    headers
+        .extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
+    let request = Request::new(Method::HEAD, client_request.url.clone(), headers);
     let upstreams = &proxy.handles().upstreams;
     if !has_last {
         return upstreams.fetch(request).await;
     }
-    if let Some(fault) = upstreams.down(&asked.url) {
+    if let Some(fault) = upstreams.down(&client_request.url) {
         return Err(fault);
     }
-    tokio::time::timeout(LAST_AFTER, upstreams.fetch(request)).await.unwrap_or_else(|_| {
-        let waited_ms = u64::try_from(LAST_AFTER.as_millis()).unwrap_or(u64::MAX);
-        Err(Fault::new(Cause::NoAnswer { host: asked.url.host().into(), waited_ms }))
+    tokio::time::timeout(SERVE_LAST_AFTER, upstreams.fetch(request)).await.unwrap_or_else(|_| {
+        let waited_ms = u64::try_from(SERVE_LAST_AFTER.as_millis()).unwrap_or(u64::MAX);
+        Err(Fault::new(Cause::NoResponse { host: client_request.url.host().into(), waited_ms }))
     })
 }
 
-fn digest_in(answer: &Answer) -> Option<Digest> {
-    Digest::parse(answer.fields.get(DIGEST)?.to_str().ok()?)
+fn digest_in(response: &UpstreamResponse) -> Option<Digest> {
+    Digest::parse(response.headers.get(DIGEST)?.to_str().ok()?)
 }
 
 /// Returns whether the status is a temporary failure that says nothing about the tag.
-fn is_silence(status: StatusCode) -> bool {
+fn is_inconclusive(status: StatusCode) -> bool {
     status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error()
 }
 
 /// Returns whether the client accepts the media type of this manifest.
-fn is_accepted(fields: &HeaderMap, manifest: &Head) -> bool {
-    let Some(kind) = manifest.fields.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) else { return true };
-    let mut accepted = fields.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
+fn is_accepted(headers: &HeaderMap, manifest: &Head) -> bool {
+    let Some(kind) = manifest.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) else { return true };
+    let mut accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
     accepted.peek().is_none() || accepted.any(|accepted| accepted.contains(kind) || accepted.contains("*/*"))
 }
 
 fn by_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
-    let folder = tag.path().rsplit_once('/').map_or("", |(folder, _)| folder);
-    tag.with_path_and_query(&format!("{folder}/{digest}")).map_err(Fault::from)
+    let dir = tag.path().rsplit_once('/').map_or("", |(dir, _)| dir);
+    tag.with_path_and_query(&format!("{dir}/{digest}")).map_err(Fault::from)
 }
 
 /// The derived URL under which a tag's last manifest is linked in the cache. It is never requested from upstream.
-struct Last(Url);
+struct LastManifest(Url);
 
-impl Last {
+impl LastManifest {
     fn of(tag: &Url) -> Result<Self, Fault> {
         DerivedEntry::LastManifest.name(tag).map(Self)
     }
@@ -118,11 +123,11 @@ impl Last {
     }
 
     /// Returns the headers and the digest of the manifest that a peer has cached for the tag.
-    async fn find_at_peers(&self, proxy: &Proxy, asked: &Asked) -> Option<(Head, Option<Digest>)> {
-        let wanted = Wanted { class: Class::ImmutableMetadata, which: Which::Unchanging };
-        let fetch = Fetch::new(Named { key: self.0.clone(), sources: Vec::new() }, wanted);
+    async fn find_at_peers(&self, proxy: &Proxy, request: &ClientRequest) -> Option<(Head, Option<Digest>)> {
+        let wanted = ExpectedContent { class: Class::ImmutableMetadata, selector: VersionSelector::Immutable };
+        let fetch = FetchRequest::new(ResolvedUrl { key: self.0.clone(), sources: Vec::new() }, wanted);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
-        proxy.buffered_reply(asked, &download, Outcome::Stale, InRegistry::MANIFEST_MAX).await.ok()?;
+        proxy.buffered_reply(request, &download, Outcome::Stale, RegistryPath::MANIFEST_MAX).await.ok()?;
         Some((download.plan().head.clone(), download.plan().digest.clone()))
     }
 

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::list;
 use super::resolve;
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{ABOVE, bad};
+use crate::family::package::{PARENT_DIR, invalid_data};
 use crate::family::{Family, Metadata, Package, Relations, relation};
 use crate::os::mapping::Mapping;
 
@@ -77,7 +77,7 @@ struct Record<'r> {
 
 /// The path, version and architecture of a package, borrowed from its catalogue.
 #[derive(Debug, Clone, Copy)]
-pub struct Brief<'c> {
+pub struct PackageSummary<'c> {
     pub path: &'c str,
     pub version: &'c str,
     pub arch: &'c str,
@@ -121,11 +121,11 @@ impl Catalogue {
         let hashed = len.checked_sub(TRAILER as u64).ok_or_else(torn)?;
         let mut hasher = blake3::Hasher::new();
         io::copy(&mut BufReader::with_capacity(BUFFER, &file).take(hashed), &mut hasher)?;
-        let mapping = Mapping::or_copy(file, len)?;
+        let mapping = Mapping::new_or_copy(file, len)?;
         let trailer = usize::try_from(hashed).map_err(io::Error::other)?;
         let head = mapping.read(0..HEAD.min(trailer))?;
         let letter = head.strip_prefix(MAGIC).and_then(|letter| letter.first()).ok_or_else(torn)?;
-        let of_family = |family: &Family| Some((*family, family.metadata().filter(|it| it.letter() == *letter)?));
+        let of_family = |family: &Family| Some((*family, family.metadata().filter(|it| it.format_tag() == *letter)?));
         let (family, metadata) = Family::ALL.iter().find_map(of_family).ok_or_else(torn)?;
         let (numbers, hash) = mapping.read(trailer..trailer + TRAILER)?.split_at(16);
         let number =
@@ -168,14 +168,14 @@ impl Catalogue {
     }
 
     /// Returns the directories above the base URL that contain packages, as relative paths such as `../../pool/`.
-    pub fn above(&self) -> &BTreeSet<String> {
+    pub fn parent_dirs(&self) -> &BTreeSet<String> {
         &self.above
     }
 
     /// Returns a summary of the package at `index` without allocating. See also [`Self::package`].
-    pub fn brief(&self, index: usize) -> Option<Brief<'_>> {
+    pub fn summary(&self, index: usize) -> Option<PackageSummary<'_>> {
         let record = self.raw(self.offset(index)?)?;
-        Some(Brief { path: record.path, version: record.version, arch: record.arch })
+        Some(PackageSummary { path: record.path, version: record.version, arch: record.arch })
     }
 
     /// Returns the size of the catalogue file in bytes.
@@ -209,7 +209,7 @@ impl Catalogue {
     pub fn needs(&self, index: usize) -> Option<resolve::Package<'_>> {
         let record = self.raw(self.offset(index)?)?;
         let recommended = relation::needs(self.metadata, record.recommends).into_iter();
-        let recommended = recommended.map(|need| relation::Need { is_optional: true, ..need });
+        let recommended = recommended.map(|need| relation::Dependency { is_optional: true, ..need });
         Some(resolve::Package {
             name: record.name,
             version: record.version,
@@ -261,9 +261,9 @@ impl Catalogue {
 }
 
 /// The combined packages of several catalogues of one family. Earlier catalogues are preferred.
-pub struct Stock<'c>(pub Vec<&'c Catalogue>);
+pub struct CatalogueSet<'c>(pub Vec<&'c Catalogue>);
 
-impl<'c> Stock<'c> {
+impl<'c> CatalogueSet<'c> {
     /// Converts a position returned by `resolve` into a catalogue and a position in that catalogue.
     pub fn find(&self, mut index: usize) -> Option<(&'c Catalogue, usize)> {
         for catalogue in &self.0 {
@@ -276,7 +276,7 @@ impl<'c> Stock<'c> {
     }
 }
 
-impl resolve::Packages for Stock<'_> {
+impl resolve::Packages for CatalogueSet<'_> {
     fn count(&self) -> usize {
         self.0.iter().map(|catalogue| catalogue.len()).sum()
     }
@@ -304,19 +304,19 @@ fn hash(path: &str) -> [u8; HASH] {
 }
 
 /// For a path that starts with `../`, returns the prefix up to its first named directory, such as `../../pool/`.
-fn folder_above(path: &str) -> Option<String> {
-    let below = path.trim_start_matches(ABOVE);
+fn parent_dir_prefix(path: &str) -> Option<String> {
+    let below = path.trim_start_matches(PARENT_DIR);
     let up = path.len() - below.len();
     let down = below.find('/').map_or(0, |at| at + 1);
     (up > 0).then(|| path[..up + down].to_owned())
 }
 
 fn write_to(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
-    let metadata = family.metadata().ok_or_else(|| bad("this repository type has no package indexes"))?;
+    let metadata = family.metadata().ok_or_else(|| invalid_data("this repository type has no package indexes"))?;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
     let mut out = BufWriter::with_capacity(BUFFER, &mut file);
     out.write_all(MAGIC)?;
-    out.write_all(&[metadata.letter()])?;
+    out.write_all(&[metadata.format_tag()])?;
     let mut at = HEAD as u64;
     let mut index = Vec::new();
     let mut arches: BTreeMap<String, u32> = BTreeMap::new();
@@ -342,7 +342,7 @@ fn write_to(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
             *arches.entry(package.arch).or_default() += 1;
         }
         if above.len() < ABOVE_MAX {
-            above.extend(folder_above(&package.path));
+            above.extend(parent_dir_prefix(&package.path));
         }
         at += 4 + u64::from(length);
         Ok(())
@@ -421,7 +421,7 @@ mod tests {
         let one = list("one", "vlc;Depends: vlc-bin, libc (>= 2)\nother;\n");
         let two =
             list("two", "vlc-bin;Recommends: codecs, gone\nglibc;Provides: libc (= 2.1)\ncodecs;Pre-Depends: dpkg\n");
-        let stock = Stock(vec![&one, &two]);
+        let stock = CatalogueSet(vec![&one, &two]);
         let resolution = resolve::resolve(&stock, one.metadata(), None, &["vlc"]);
         let package =
             |index: &usize| stock.find(*index).and_then(|(catalogue, index)| catalogue.package(index)).unwrap();
@@ -446,7 +446,7 @@ mod tests {
             File::options().write(true).open(&path).unwrap().set_len(left).unwrap();
             let found = (0..1000).filter(|i| catalogue.by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).is_some());
             assert!(found.count() < 1000 && catalogue.is_damaged(), "{left}");
-            let _ = (0..1000).filter_map(|i| catalogue.needs(i).map(|_| catalogue.brief(i))).count();
+            let _ = (0..1000).filter_map(|i| catalogue.needs(i).map(|_| catalogue.summary(i))).count();
         }
     }
 
@@ -461,9 +461,9 @@ mod tests {
             assert!(Catalogue::open(&path).is_err(), "{end}");
         }
         for at in [0, 20, right.len() - TRAILER, right.len() - 40, right.len() - 1] {
-            let mut bent = right.clone();
-            bent[at] ^= 1;
-            std::fs::write(&path, &bent).unwrap();
+            let mut tampered = right.clone();
+            tampered[at] ^= 1;
+            std::fs::write(&path, &tampered).unwrap();
             assert!(Catalogue::open(&path).is_err(), "{at}");
         }
         assert!(Catalogue::write(Family::Deb, &b"no list"[..], &path).is_err());

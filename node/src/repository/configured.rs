@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Mutex;
 
-use super::Named;
+use super::ResolvedUrl;
 use super::metalink::{self, MirrorList};
 use crate::config::Repo;
 use crate::content::Url;
@@ -21,7 +21,7 @@ const LISTED_MAX: usize = 256;
 
 /// All repositories whose mirrors are known.
 #[derive(Debug, Default)]
-pub struct Configured {
+pub struct KnownRepositories {
     /// The repositories from the `[repos]` section of the configuration, by name.
     named: BTreeMap<String, Arc<Repository>>,
     /// The repositories registered through clients' mirror lists, by the URL prefix of their cache keys.
@@ -59,7 +59,7 @@ struct Mirrors {
     /// The mirrors' base URLs in order of preference. Empty until the mirror list has been fetched.
     bases: Vec<Url>,
     /// The error from the last failed attempt to fetch the mirror list.
-    trouble: Option<Fault>,
+    error: Option<Fault>,
     /// The versions of the top-level metadata that the metalink permits.
     root: Option<Arc<metalink::Root>>,
 }
@@ -107,22 +107,22 @@ impl Repository {
     }
 
     /// Returns the versions of the top-level metadata that the most recent metalink permits.
-    pub fn permitted(&self) -> Option<Arc<metalink::Root>> {
+    pub fn permitted_versions(&self) -> Option<Arc<metalink::Root>> {
         self.read(|mirrors| mirrors.root.clone())
     }
 
     /// Replaces the mirrors with those in `list`. An empty list is ignored.
-    pub fn use_list(&self, list: MirrorList) {
+    pub fn set_mirror_list(&self, list: MirrorList) {
         if !list.mirrors.is_empty() {
             self.change(|mirrors| {
-                *mirrors = Mirrors { bases: list.mirrors, trouble: None, root: list.root.map(Arc::new) };
+                *mirrors = Mirrors { bases: list.mirrors, error: None, root: list.root.map(Arc::new) };
             });
         }
     }
 
     /// Records why the mirror list could not be fetched. The previous mirrors stay in use.
-    pub fn lacks_list(&self, why: Fault) {
-        self.change(|mirrors| mirrors.trouble = Some(why));
+    pub fn record_list_error(&self, why: Fault) {
+        self.change(|mirrors| mirrors.error = Some(why));
     }
 
     /// Returns when a client last used this repository.
@@ -134,18 +134,18 @@ impl Repository {
     ///
     /// # Errors
     /// Fails if no mirror is known or the path is malformed.
-    pub fn named(&self, rest: &str) -> Result<Named, Fault> {
+    pub fn resolve_path(&self, rest: &str) -> Result<ResolvedUrl, Fault> {
         let mirrors = self.read(Mirrors::clone);
         if mirrors.bases.is_empty() {
             let list = match (&self.name, &self.list) {
                 (Some(name), _) => format!("[repos.{name}]"),
                 (None, list) => list.as_ref().map(ToString::to_string).unwrap_or_default(),
             };
-            let why = mirrors.trouble.map_or_else(|| "not fetched yet".to_owned(), |fault| fault.to_string());
+            let why = mirrors.error.map_or_else(|| "not fetched yet".to_owned(), |fault| fault.to_string());
             return Err(Fault::new(Cause::NoMirrors { list: list.into(), detail: why.into() }));
         }
         let sources: Result<Vec<_>, _> = mirrors.bases.iter().map(|base| below(base, rest)).collect();
-        let named = sources.and_then(|sources| Ok(Named { key: cache_key(&below(&self.root, rest)?), sources }));
+        let named = sources.and_then(|sources| Ok(ResolvedUrl { key: cache_key(&below(&self.root, rest)?), sources }));
         named.map_err(Fault::from)
     }
 
@@ -166,7 +166,7 @@ impl Repository {
     }
 }
 
-impl Configured {
+impl KnownRepositories {
     pub fn new(repos: &BTreeMap<String, Repo>) -> Result<Self, Fault> {
         let mut named = BTreeMap::new();
         for (name, repo) in repos {
@@ -186,7 +186,7 @@ impl Configured {
     }
 
     /// Returns all repositories that use a mirror list.
-    pub fn with_lists(&self) -> Vec<Arc<Repository>> {
+    pub fn with_mirror_lists(&self) -> Vec<Arc<Repository>> {
         let named = self.named.values().filter(|repo| repo.list.is_some()).cloned();
         named.chain(self.listed().values().cloned()).collect()
     }
@@ -221,7 +221,7 @@ impl Configured {
     }
 
     /// Returns the repository whose metalink determines the valid versions of the `repomd.xml` at `url`.
-    pub fn of_root(&self, url: &Url) -> Option<Arc<Repository>> {
+    pub fn for_root(&self, url: &Url) -> Option<Arc<Repository>> {
         let base = url.as_str().strip_suffix(metalink::ROOT)?;
         let is_it = |repo: &&Arc<Repository>| repo.list.is_some() && repo.root.as_str().trim_end_matches('/') == base;
         self.named.values().find(is_it).cloned().or_else(|| self.listed().get(base).cloned())
@@ -233,9 +233,9 @@ impl Configured {
     }
 
     /// Resolves the request path `/NAME/rest` for a configured repository. `rest` starts with a slash.
-    pub fn named(&self, name: &str, rest: &str) -> Result<Named, Fault> {
+    pub fn resolve_path(&self, name: &str, rest: &str) -> Result<ResolvedUrl, Fault> {
         let repo = self.named.get(name).ok_or_else(|| Fault::bad_request(format!("unknown repository: {name}")))?;
-        repo.named(rest)
+        repo.resolve_path(rest)
     }
 
     /// Returns the keyring of the configured repository that contains `url`, if it has one.
@@ -254,14 +254,14 @@ impl Configured {
     ///
     /// Mirrors from a list supplied by a client are not matched here. Anyone can write such a list, and could otherwise
     /// control what other clients receive when they request a URL on one of those mirrors.
-    pub fn resolve(&self, url: &Url) -> Named {
-        let configured = || self.named.values().find_map(|repo| repo.named(repo.rest(url)?).ok());
+    pub fn resolve(&self, url: &Url) -> ResolvedUrl {
+        let configured = || self.named.values().find_map(|repo| repo.resolve_path(repo.rest(url)?).ok());
         let listed = || {
             let (listed, text) = (self.listed(), url.as_str());
-            let mut folders = text.rmatch_indices('/').filter(|_| !listed.is_empty());
-            folders.find_map(|(at, _)| listed.get(&text[..at])?.named(&text[at..]).ok())
+            let mut dirs = text.rmatch_indices('/').filter(|_| !listed.is_empty());
+            dirs.find_map(|(at, _)| listed.get(&text[..at])?.resolve_path(&text[at..]).ok())
         };
-        configured().or_else(listed).unwrap_or_else(|| Named { key: cache_key(url), sources: vec![url.clone()] })
+        configured().or_else(listed).unwrap_or_else(|| ResolvedUrl { key: cache_key(url), sources: vec![url.clone()] })
     }
 
     fn listed(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<Repository>>> {
@@ -293,14 +293,14 @@ mod tests {
             metalink: None,
             keyring: None,
         };
-        let repos = Configured::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
-        let named = repos.named("fedora", "/a/b?c").unwrap();
+        let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
+        let named = repos.resolve_path("fedora", "/a/b?c").unwrap();
         assert_eq!(named.key.as_str(), "https://mirror1.example.org/pub/fedora/a/b?c");
         assert_eq!(named.sources[1].as_str(), "http://mirror2.example.org/fedora/a/b?c");
         assert_eq!(repos.resolve(&Url::parse("http://mirror2.example.org/fedora/a/b?c").unwrap()), named);
         let other = Url::parse("http://mirror2.example.org/fedora2/a").unwrap();
-        assert_eq!(repos.resolve(&other), Named { key: other.clone(), sources: vec![other] });
-        assert!(repos.named("debian", "/").is_err());
+        assert_eq!(repos.resolve(&other), ResolvedUrl { key: other.clone(), sources: vec![other] });
+        assert!(repos.resolve_path("debian", "/").is_err());
     }
 
     fn url(text: &str) -> Url {
@@ -315,26 +315,26 @@ mod tests {
     fn keys_stay_when_the_mirrors_of_a_metalink_change() {
         let metalink = "https://lists.example.org/metalink?repo=fedora-41&arch=x86_64".to_owned();
         let repo = Repo { upstreams: vec![], metalink: Some(metalink.clone()), keyring: None };
-        let repos = Configured::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
-        let fedora = repos.with_lists().pop().unwrap();
+        let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
+        let fedora = repos.with_mirror_lists().pop().unwrap();
         assert_eq!((fedora.name(), fedora.list()), (Some("fedora"), Some(&url(&metalink))));
         let label = |why: Fault| (why.label(), why.to_string());
-        let (none, text) = label(repos.named("fedora", "/a").unwrap_err());
+        let (none, text) = label(repos.resolve_path("fedora", "/a").unwrap_err());
         assert_eq!((none, text.ends_with("[repos.fedora]: not fetched yet")), ("no-mirrors", true), "{text}");
-        fedora.lacks_list(Fault::internal("it rained"));
-        assert!(label(repos.named("fedora", "/a").unwrap_err()).1.ends_with("it rained"));
+        fedora.record_list_error(Fault::internal("it rained"));
+        assert!(label(repos.resolve_path("fedora", "/a").unwrap_err()).1.ends_with("it rained"));
 
         let (one, two) = (url("http://one.example.org/f"), url("https://two.example.org/"));
-        fedora.use_list(list(&[&one, &two]));
-        let first = repos.named("fedora", "/a?b").unwrap();
+        fedora.set_mirror_list(list(&[&one, &two]));
+        let first = repos.resolve_path("fedora", "/a?b").unwrap();
         assert_eq!(first.sources, [url("http://one.example.org/f/a?b"), url("https://two.example.org/a?b")]);
-        fedora.lacks_list(Fault::internal("it rained"));
-        assert_eq!(repos.named("fedora", "/a?b").unwrap(), first, "the last list stays in use");
-        fedora.use_list(list(&[]));
+        fedora.record_list_error(Fault::internal("it rained"));
+        assert_eq!(repos.resolve_path("fedora", "/a?b").unwrap(), first, "the last list stays in use");
+        fedora.set_mirror_list(list(&[]));
         assert_eq!(repos.mirrors("fedora"), [one, two.clone()]);
 
-        fedora.use_list(list(&[&two]));
-        let second = repos.named("fedora", "/a?b").unwrap();
+        fedora.set_mirror_list(list(&[&two]));
+        let second = repos.resolve_path("fedora", "/a?b").unwrap();
         assert_eq!((&second.key, second.sources.len()), (&first.key, 1));
         assert_eq!(repos.resolve(&url("https://two.example.org/a?b")), second);
         assert_eq!(repos.resolve(&first.key), second, "what is stored is found by its key, too");
@@ -346,35 +346,35 @@ mod tests {
 
     #[test]
     fn client_mirror_list_does_not_affect_direct_mirror_urls() {
-        let repos = Configured::default();
+        let repos = KnownRepositories::default();
         let (lab, mirror) = (url("https://lists.example.org/metalink?repo=lab"), url("http://one.example.org/lab"));
         let repo = repos.follow(&lab, Timestamp(1)).unwrap();
-        assert!(repo.named("/a").unwrap_err().to_string().contains(lab.as_str()));
-        repo.use_list(list(&[&mirror]));
-        let named = repo.named("/repodata/repomd.xml").unwrap();
+        assert!(repo.resolve_path("/a").unwrap_err().to_string().contains(lab.as_str()));
+        repo.set_mirror_list(list(&[&mirror]));
+        let named = repo.resolve_path("/repodata/repomd.xml").unwrap();
         assert_eq!(named.sources, [url("http://one.example.org/lab/repodata/repomd.xml")]);
         assert_eq!(repos.resolve(&named.key), named, "what is stored is found by its key");
-        assert!(Arc::ptr_eq(&repos.of_root(&named.key).unwrap(), &repo));
-        assert!(repos.of_root(&named.sources[0]).is_none());
+        assert!(Arc::ptr_eq(&repos.for_root(&named.key).unwrap(), &repo));
+        assert!(repos.for_root(&named.sources[0]).is_none());
         let asked = url("http://one.example.org/lab/a");
-        assert_eq!(repos.resolve(&asked), Named { key: asked.clone(), sources: vec![asked] });
+        assert_eq!(repos.resolve(&asked), ResolvedUrl { key: asked.clone(), sources: vec![asked] });
         assert!(repos.follow(&url("https://lists.example.org/metalink/repo=lab"), Timestamp(2)).is_err());
     }
 
     #[test]
     fn too_many_mirror_lists_evict_the_least_recently_used() {
-        let repos = Configured::default();
+        let repos = KnownRepositories::default();
         let at = |n: usize| url(&format!("https://lists.example.org/{n}"));
         let follow = |n: usize| repos.follow(&at(n), Timestamp(n as u64)).unwrap();
-        let known = |n: usize| repos.with_lists().iter().any(|repo| repo.list() == Some(&at(n)));
+        let known = |n: usize| repos.with_mirror_lists().iter().any(|repo| repo.list() == Some(&at(n)));
         for n in 0..LISTED_MAX {
             // The mirror list for number 100 never yields any mirrors.
-            follow(n).use_list(if n == 100 { list(&[]) } else { list(&[&at(n)]) });
+            follow(n).set_mirror_list(if n == 100 { list(&[]) } else { list(&[&at(n)]) });
         }
-        follow(LISTED_MAX).use_list(list(&[&at(0)]));
+        follow(LISTED_MAX).set_mirror_list(list(&[&at(0)]));
         assert!(known(0) && !known(100));
         follow(LISTED_MAX + 1);
         assert!(!known(0) && known(1));
-        assert_eq!(repos.with_lists().len(), LISTED_MAX);
+        assert_eq!(repos.with_mirror_lists().len(), LISTED_MAX);
     }
 }

@@ -5,13 +5,13 @@
 
 use std::io::{self, Read};
 
-use super::expand::expand;
-use crate::family::package::bad;
+use super::decompress::decompress;
+use crate::family::package::invalid_data;
 use crate::family::{Metadata, Package};
 
 /// Maximum size of a decompressed package index, in bytes. Debian's largest is about 60 MB, and Fedora's `primary` is
 /// about 300 MB.
-const EXPANDED_MAX: u64 = 2 * 1024 * 1024 * 1024;
+const DECOMPRESSED_MAX: u64 = 2 * 1024 * 1024 * 1024;
 
 /// Maximum number of packages in one index.
 const PACKAGES_MAX: u64 = 4_000_000;
@@ -26,10 +26,10 @@ pub fn read(
     input: impl Read,
     mut each: impl FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut input = io::BufReader::with_capacity(128 * 1024, expand(input, EXPANDED_MAX)?);
+    let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, DECOMPRESSED_MAX)?);
     let mut left = PACKAGES_MAX;
     family.read(&mut input, &mut |package: Package| {
-        left = left.checked_sub(1).ok_or_else(|| bad("the package index lists too many packages"))?;
+        left = left.checked_sub(1).ok_or_else(|| invalid_data("the package index lists too many packages"))?;
         each(package)
     })
 }

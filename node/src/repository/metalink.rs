@@ -47,7 +47,7 @@ pub struct Version {
 
 /// The reason why a document cannot be used as a mirror list.
 #[derive(Debug, thiserror::Error)]
-pub enum BadList {
+pub enum BadMirrorList {
     #[error("not valid XML: {0}")]
     Xml(#[from] quick_xml::Error),
     #[error("not valid UTF-8")]
@@ -60,8 +60,8 @@ pub enum BadList {
 ///
 /// # Errors
 /// Fails if the document is not UTF-8, is malformed XML, or contains no usable mirror.
-pub fn read(document: &[u8]) -> Result<MirrorList, BadList> {
-    let text = std::str::from_utf8(document).map_err(|_| BadList::Encoding)?;
+pub fn read(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
+    let text = std::str::from_utf8(document).map_err(|_| BadMirrorList::Encoding)?;
     let text = text.trim_start_matches('\u{feff}').trim_start();
     let is_xml = text.starts_with('<');
     let named: Vec<Url> = match is_xml {
@@ -80,7 +80,7 @@ pub fn read(document: &[u8]) -> Result<MirrorList, BadList> {
         }
     }
     match mirrors.is_empty() {
-        true => Err(BadList::NoMirrors),
+        true => Err(BadMirrorList::NoMirrors),
         false => Ok(MirrorList { mirrors, root: is_xml.then(|| root(text)).flatten() }),
     }
 }
@@ -321,7 +321,7 @@ mod tests {
             let error = of(urls).unwrap_err();
             assert!(error.starts_with(why), "{urls}: {error}");
         }
-        assert!(matches!(read(b"<url>\xff"), Err(BadList::Encoding)));
+        assert!(matches!(read(b"<url>\xff"), Err(BadMirrorList::Encoding)));
         for document in
             ["<!DOCTYPE html><p>Log in<br></p>", "", "# a list\n", "Bad arch - not in list", "ftp://example.org/x"]
         {

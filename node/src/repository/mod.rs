@@ -1,10 +1,10 @@
-//! Determines which URLs on different mirrors refer to the same file, using the configuration ([`Configured`]) or
-//! repository metadata ([`Generations`]). This module does not depend on HTTP or on any specific package family. Mirror
-//! lists are fetched in `daemon/metalinks.rs`.
+//! Determines which URLs on different mirrors refer to the same file, using the configuration ([`KnownRepositories`])
+//! or repository metadata ([`Generations`]). This module does not depend on HTTP or on any specific package family.
+//! Mirror lists are fetched in `daemon/metalinks.rs`.
 
 pub mod catalogue;
 mod configured;
-mod expand;
+mod decompress;
 mod generations;
 pub mod list;
 pub mod metalink;
@@ -14,14 +14,14 @@ pub mod signature;
 mod zchunk;
 
 use crate::content::Url;
-pub use crate::family::Promise;
+pub use crate::family::ExpectedChecksum;
 
-pub use configured::{Attempts, Configured, Repository};
-pub use generations::{ContentId, Generations, Listed, Outlook, ROOTS_MAX, Reading, asked_at};
+pub use configured::{Attempts, KnownRepositories, Repository};
+pub use generations::{ContentId, Generations, ListedFile, ParseJob, ROOTS_MAX, RepositoryView, request_url};
 
 /// The cache key for a requested URL, and the upstream URLs from which its content can be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Named {
+pub struct ResolvedUrl {
     pub key: Url,
     /// The upstream URLs in order of preference. Never empty.
     pub sources: Vec<Url>,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::family::Metadata;
-use crate::family::relation::{Need, Provided, Relation};
+use crate::family::relation::{Dependency, Provided, Relation};
 
 /// Maximum number of packages in a result. A full desktop with recommended packages has about four thousand.
 const CHOSEN_MAX: usize = 20_000;
@@ -18,7 +18,7 @@ const CHOSEN_MAX: usize = 20_000;
 const MISSING_MAX: usize = 1_000;
 
 /// Maximum number of candidate packages examined. This limits the running time.
-const LOOKS_MAX: usize = 1_000_000;
+const CANDIDATES_MAX: usize = 1_000_000;
 
 /// A package with its dependencies and the names that it provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,13 +28,13 @@ pub struct Package<'p> {
     pub arch: &'p str,
     /// The names that the package provides in addition to its own.
     pub provides: Vec<Provided<'p>>,
-    pub needs: Vec<Need<'p>>,
+    pub needs: Vec<Dependency<'p>>,
 }
 
 impl Package<'_> {
-    fn meets(&self, family: &dyn Metadata, relation: &Relation<'_>) -> bool {
+    fn satisfies(&self, family: &dyn Metadata, relation: &Relation<'_>) -> bool {
         let own = Provided { name: self.name, version: Some(self.version) };
-        relation.is_met(family, self.provides.iter().cloned().chain([own]))
+        relation.is_satisfied(family, self.provides.iter().cloned().chain([own]))
     }
 }
 
@@ -52,13 +52,13 @@ pub struct Resolution {
     /// The indices of the selected packages in breadth-first order, starting with the requested ones.
     pub packages: Vec<usize>,
     /// The dependencies that no package satisfies.
-    pub missing: Vec<Missing>,
+    pub missing: Vec<MissingDependency>,
     /// Whether a limit was reached, in which case the result is correct but incomplete.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Missing {
+pub struct MissingDependency {
     pub what: String,
     pub needed_by: Option<String>,
 }
@@ -75,38 +75,38 @@ pub fn resolve(packages: &impl Packages, family: &dyn Metadata, arch: Option<&st
         family,
         index: &index,
         arch,
-        looks: LOOKS_MAX,
+        looks: CANDIDATES_MAX,
         chosen: HashSet::new(),
         out: Resolution::default(),
     };
     let mut open: VecDeque<(usize, &str)> = VecDeque::new();
     for name in resolver.names(wanted) {
-        if resolver.is_over() {
-            resolver.out.is_cut = true;
+        if resolver.is_exhausted() {
+            resolver.out.is_truncated = true;
             return resolver.out;
         }
         let relation = Relation { name: &name, bounds: Vec::new() };
         match resolver.best(&relation, arch) {
             Some(found) => open.extend(resolver.choose(found, arch)),
-            None => resolver.miss(name.clone(), None),
+            None => resolver.record_missing(name.clone(), None),
         }
     }
     // Many packages share dependencies, so resolve each one only once per architecture.
-    let mut seen: HashSet<(Need<'_>, &str)> = HashSet::new();
+    let mut seen: HashSet<(Dependency<'_>, &str)> = HashSet::new();
     while let Some((index, arch)) = open.pop_front() {
         let Some(package) = packages.package(index) else { continue };
         for need in package.needs {
-            if resolver.is_over() {
-                resolver.out.is_cut = true;
+            if resolver.is_exhausted() {
+                resolver.out.is_truncated = true;
                 return resolver.out;
             }
-            if !seen.insert((need.clone(), arch)) || resolver.is_met(&need) {
+            if !seen.insert((need.clone(), arch)) || resolver.is_satisfied(&need) {
                 continue;
             }
             match need.any_of.iter().find_map(|relation| resolver.best(relation, arch)) {
                 Some(found) => open.extend(resolver.choose(found, arch)),
                 None if need.is_optional => {}
-                None => resolver.miss(need.to_string(), Some(package.name.to_owned())),
+                None => resolver.record_missing(need.to_string(), Some(package.name.to_owned())),
             }
         }
     }
@@ -129,7 +129,7 @@ impl Index {
             if family.is_source(package.arch) {
                 continue;
             }
-            if !family.is_for_all(package.arch) {
+            if !family.is_arch_independent(package.arch) {
                 match arches.get_mut(package.arch) {
                     Some(count) => *count += 1,
                     None => drop(arches.insert(package.arch.to_owned(), 1)),
@@ -180,31 +180,33 @@ impl<'r, P: Packages> Resolver<'r, P> {
                 continue;
             }
             let all = (0..self.packages.count()).filter_map(|index| self.packages.package(index));
-            let fitting = all.filter(|package| !self.family.is_source(package.arch) && fits(wanted, package.name));
+            let fitting =
+                all.filter(|package| !self.family.is_source(package.arch) && matches_pattern(wanted, package.name));
             let fitting: BTreeSet<String> = fitting.map(|package| package.name.to_owned()).collect();
             if fitting.is_empty() {
-                self.miss((*wanted).to_owned(), None);
+                self.record_missing((*wanted).to_owned(), None);
             }
             names.extend(fitting.into_iter().filter(|name| seen.insert(name.clone())));
         }
         names
     }
 
-    fn is_over(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.looks == 0 || self.out.packages.len() >= CHOSEN_MAX
     }
 
-    fn look(&mut self, index: usize) -> Option<Package<'r>> {
+    fn examine(&mut self, index: usize) -> Option<Package<'r>> {
         self.looks = self.looks.checked_sub(1)?;
         self.packages.package(index)
     }
 
     /// Returns whether an already selected package satisfies `need`.
-    fn is_met(&mut self, need: &Need<'_>) -> bool {
+    fn is_satisfied(&mut self, need: &Dependency<'_>) -> bool {
         let (index, family) = (self.index, self.family);
         need.any_of.iter().any(|relation| {
             index.named(relation.name).any(|index| {
-                self.chosen.contains(&index) && self.look(index).is_some_and(|package| package.meets(family, relation))
+                self.chosen.contains(&index)
+                    && self.examine(index).is_some_and(|package| package.satisfies(family, relation))
             })
         })
     }
@@ -213,7 +215,7 @@ impl<'r, P: Packages> Resolver<'r, P> {
     fn best(&mut self, relation: &Relation<'_>, arch: &str) -> Option<usize> {
         let mut best: Option<(usize, Package<'r>)> = None;
         for index in self.index.named(relation.name) {
-            let Some(package) = self.look(index).filter(|package| package.meets(self.family, relation)) else {
+            let Some(package) = self.examine(index).filter(|package| package.satisfies(self.family, relation)) else {
                 continue;
             };
             if best.as_ref().is_none_or(|(_, best)| self.is_better(&package, best, relation.name, arch)) {
@@ -228,14 +230,18 @@ impl<'r, P: Packages> Resolver<'r, P> {
     /// version is newer; it is architecture-specific. On a tie, `than` is kept.
     fn is_better(&self, package: &Package<'_>, than: &Package<'_>, name: &str, arch: &str) -> bool {
         let runs = |package: &Package<'_>| match package.arch {
-            own if own == arch || self.family.is_for_all(own) => 0,
+            own if own == arch || self.family.is_arch_independent(own) => 0,
             own if own == self.arch => 1,
             _ => 2,
         };
         let key = |package: &Package<'_>| (runs(package), package.name != name, package.name.len());
-        let newer = || self.family.order(than.version, package.version);
+        let newer = || self.family.compare_versions(than.version, package.version);
         let order = key(package).cmp(&key(than)).then_with(|| package.name.cmp(than.name)).then_with(newer);
-        order.then_with(|| self.family.is_for_all(package.arch).cmp(&self.family.is_for_all(than.arch))).is_lt()
+        order
+            .then_with(|| {
+                self.family.is_arch_independent(package.arch).cmp(&self.family.is_arch_independent(than.arch))
+            })
+            .is_lt()
     }
 
     /// Selects a package and returns it with the architecture to use for its dependencies. Returns `None` if it was
@@ -246,19 +252,19 @@ impl<'r, P: Packages> Resolver<'r, P> {
         }
         self.out.packages.push(index);
         let own = self.packages.package(index)?.arch;
-        Some((index, if self.family.is_for_all(own) { arch } else { own }))
+        Some((index, if self.family.is_arch_independent(own) { arch } else { own }))
     }
 
-    fn miss(&mut self, what: String, needed_by: Option<String>) {
+    fn record_missing(&mut self, what: String, needed_by: Option<String>) {
         match self.out.missing.len() < MISSING_MAX {
-            true => self.out.missing.push(Missing { what, needed_by }),
-            false => self.out.is_cut = true,
+            true => self.out.missing.push(MissingDependency { what, needed_by }),
+            false => self.out.is_truncated = true,
         }
     }
 }
 
 /// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
-pub fn fits(pattern: &str, name: &str) -> bool {
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
     let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
     let (mut p, mut n) = (0, 0);
     // For backtracking, remember the position of the last `*` and where its match currently ends in `name`.

@@ -7,16 +7,16 @@ use sha2::{Digest as _, Sha256};
 
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::images::digests::{sums, treeinfo};
-use crate::family::listing::{Below, signed_text};
-use crate::family::package::bad;
-use crate::family::{Family, Listing, Metadata, lists_digests};
+use crate::family::listing::{RepositoryDirs, signed_text};
+use crate::family::package::invalid_data;
+use crate::family::{Family, Listing, Metadata, is_checksum_file};
 
 /// Maximum size of a top-level metadata file, in bytes. Ubuntu's is smaller than 2 MB.
 const BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// The kind of content that a top-level metadata file describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RootKind {
     /// A package repository of the given family.
     Packages(Family),
     /// An installation tree, described by `.treeinfo`.
@@ -25,7 +25,7 @@ pub enum Kind {
     Digests,
 }
 
-impl Kind {
+impl RootKind {
     /// Returns whether this metadata lists packages. The other kinds list images, which boot loaders request without
     /// reading the metadata. Those kinds therefore need no signature, and are served without waiting for the files that
     /// they list.
@@ -49,41 +49,41 @@ impl Kind {
 
 /// The kind of a top-level metadata file and the directories that it describes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
-    pub kind: Kind,
+pub struct RootLocation {
+    pub kind: RootKind,
     /// The URL of the directory that contains the listed files, with a trailing slash.
-    pub folder: String,
+    pub dir: String,
     /// The base URL of the packages, with a trailing slash.
     pub base: String,
 }
 
 /// Returns the kind and directories of the top-level metadata at `url`, or `None` if `url` is any other file.
-pub fn place(url: &Url) -> Option<Place> {
+pub fn locate(url: &Url) -> Option<RootLocation> {
     let text = url.as_str();
     if text.contains('?') {
         return None;
     }
-    let (folder, name) = text.rsplit_once('/')?;
-    let of = |family: &Family| Some((Kind::Packages(*family), family.metadata()?.root(folder, name)?));
+    let (dir, name) = text.rsplit_once('/')?;
+    let of = |family: &Family| Some((RootKind::Packages(*family), family.metadata()?.root(dir, name)?));
     let (kind, below) = Family::ALL.iter().find_map(of).or_else(|| match name {
-        ".treeinfo" | "treeinfo" => Some((Kind::Tree, Below::all(folder))),
-        _ => lists_digests(url).then(|| (Kind::Digests, Below::all(folder))),
+        ".treeinfo" | "treeinfo" => Some((RootKind::Tree, RepositoryDirs::all(dir))),
+        _ => is_checksum_file(url).then(|| (RootKind::Digests, RepositoryDirs::all(dir))),
     })?;
-    Some(Place { kind, folder: format!("{}/", below.files), base: format!("{}/", below.packages) })
+    Some(RootLocation { kind, dir: format!("{}/", below.files), base: format!("{}/", below.packages) })
 }
 
 /// Returns whether `url` is top-level metadata that refers to separate package indexes, rather than being the index
 /// itself.
-pub fn names_others(url: &Url) -> bool {
-    place(url).and_then(|place| place.kind.metadata()?.root_reader()).is_some()
+pub fn has_separate_indexes(url: &Url) -> bool {
+    locate(url).and_then(|place| place.kind.metadata()?.root_reader()).is_some()
 }
 
 /// For an optional file such as `InRelease` or `Release.gpg`, returns the top-level metadata that clients use when the
 /// repository lacks that file.
-pub fn read_without(url: &Url) -> Option<Url> {
-    let (folder, name) = url.as_str().rsplit_once('/')?;
-    let root = Family::ALL.iter().find_map(|family| family.metadata()?.read_without(name))?;
-    Url::parse(&format!("{folder}/{root}")).ok()
+pub fn fallback_root(url: &Url) -> Option<Url> {
+    let (dir, name) = url.as_str().rsplit_once('/')?;
+    let root = Family::ALL.iter().find_map(|family| family.metadata()?.fallback_root(name))?;
+    Url::parse(&format!("{dir}/{root}")).ok()
 }
 
 /// Reads a whole top-level metadata file into memory.
@@ -95,7 +95,7 @@ pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
     content.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= BYTES_MAX {
         true => Ok(bytes),
-        false => Err(bad("the top-level metadata exceeds the size limit")),
+        false => Err(invalid_data("the top-level metadata exceeds the size limit")),
     }
 }
 
@@ -103,19 +103,19 @@ pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Fails if `bytes` is not valid metadata of this kind.
-pub fn read(kind: Kind, bytes: &[u8]) -> io::Result<Listing> {
+pub fn read(kind: RootKind, bytes: &[u8]) -> io::Result<Listing> {
     match kind {
-        Kind::Packages(family) => match family.metadata().and_then(|metadata| metadata.root_reader()) {
+        RootKind::Packages(family) => match family.metadata().and_then(|metadata| metadata.root_reader()) {
             Some(read) => read(bytes),
             None => Ok(Listing { own: Digest::new(Algorithm::Sha256, &Sha256::digest(bytes)), ..Listing::default() }),
         },
-        Kind::Tree => Ok(Listing { files: treeinfo(text(bytes)?)?, ..Listing::default() }),
-        Kind::Digests => Ok(Listing { files: sums(text(signed_text(bytes)?)?)?, ..Listing::default() }),
+        RootKind::Tree => Ok(Listing { files: treeinfo(text(bytes)?)?, ..Listing::default() }),
+        RootKind::Digests => Ok(Listing { files: sums(text(signed_text(bytes)?)?)?, ..Listing::default() }),
     }
 }
 
 fn text(bytes: &[u8]) -> io::Result<&str> {
-    std::str::from_utf8(bytes).map_err(|_| bad("the file is not valid UTF-8"))
+    std::str::from_utf8(bytes).map_err(|_| invalid_data("the file is not valid UTF-8"))
 }
 
 #[cfg(test)]
@@ -124,14 +124,14 @@ mod tests {
     use crate::family::listing::FILES_MAX;
     use proptest::prelude::*;
 
-    const REPOMD: Kind = Kind::Packages(Family::Rpm);
-    const RELEASE: Kind = Kind::Packages(Family::Deb);
+    const REPOMD: RootKind = RootKind::Packages(Family::Rpm);
+    const RELEASE: RootKind = RootKind::Packages(Family::Deb);
 
     const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     #[test]
     fn metadata_url_determines_the_repository_location() {
-        let of = |url: &str| place(&Url::parse(url).unwrap()).map(|place| (place.kind, place.folder, place.base));
+        let of = |url: &str| locate(&Url::parse(url).unwrap()).map(|place| (place.kind, place.dir, place.base));
         let rpm = "http://example.org/f/x86_64/".to_owned();
         assert_eq!(of("http://example.org/f/x86_64/repodata/repomd.xml"), Some((REPOMD, rpm.clone(), rpm)));
         assert_eq!(
@@ -146,12 +146,12 @@ mod tests {
         assert_eq!(of("http://example.org/flat/Release"), Some((RELEASE, flat.clone(), flat)));
         let beside = "http://example.org/core/os/x86_64/".to_owned();
         let of_database = of("http://example.org/core/os/x86_64/core.db");
-        assert_eq!(of_database, Some((Kind::Packages(Family::Arch), beside.clone(), beside.clone())));
-        let is_alone = |url: &str| !names_others(&Url::parse(url).unwrap());
+        assert_eq!(of_database, Some((RootKind::Packages(Family::Arch), beside.clone(), beside.clone())));
+        let is_alone = |url: &str| !has_separate_indexes(&Url::parse(url).unwrap());
         assert!(is_alone("http://example.org/core.db") && !is_alone("http://example.org/flat/Release"));
         let of_index = of("http://example.org/core/os/x86_64/APKINDEX.tar.gz");
-        assert_eq!(of_index, Some((Kind::Packages(Family::Alpine), beside.clone(), beside)));
-        for (list, kind) in [(".treeinfo", Kind::Tree), ("SHA256SUMS", Kind::Digests)] {
+        assert_eq!(of_index, Some((RootKind::Packages(Family::Alpine), beside.clone(), beside)));
+        for (list, kind) in [(".treeinfo", RootKind::Tree), ("SHA256SUMS", RootKind::Digests)] {
             let url = format!("http://example.org/core/os/x86_64/{list}");
             assert!(is_alone(&url) && of(&url).is_some_and(|(found, ..)| found == kind), "{list}");
         }
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn missing_inrelease_or_signature_falls_back_to_release() {
-        let of = |name: &str| read_without(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
+        let of = |name: &str| fallback_root(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
         let release = Url::parse("http://example.org/d/dists/s/Release").unwrap();
         assert_eq!((of("InRelease"), of("Release.gpg")), (Some(release.clone()), Some(release)));
         assert_eq!((of("Release"), of("repomd.xml.asc"), of("core.db.sig")), (None, None, None));
@@ -193,7 +193,7 @@ mod tests {
         );
         let listing = read(REPOMD, text.as_bytes()).unwrap();
         let primary = format!("repodata/{SHA}-primary.xml.zst");
-        assert_eq!(listing.made, Some(1_700_000_001));
+        assert_eq!(listing.published, Some(1_700_000_001));
         assert_eq!(listing.lists, std::slice::from_ref(&primary));
         assert_eq!(
             listing.files.keys().map(String::as_str).collect::<Vec<_>>(),
@@ -235,7 +235,7 @@ mod tests {
             md5 = "0".repeat(32)
         );
         let listing = read(RELEASE, text.as_bytes()).unwrap();
-        assert_eq!((listing.made, listing.files.len(), listing.by_hash), (Some(1_731_147_072), 4, true));
+        assert_eq!((listing.published, listing.files.len(), listing.by_hash), (Some(1_731_147_072), 4, true));
         assert_eq!(
             listing.lists,
             ["main/binary-amd64/Packages", "main/binary-amd64/Packages.xz", "main/source/Sources.gz"]
@@ -309,7 +309,7 @@ mod tests {
 
         #[test]
         fn arbitrary_metadata_yields_safe_paths_or_error(text in pieces(), bytes in any::<Vec<u8>>()) {
-            for kind in Family::ALL.iter().map(|family| Kind::Packages(*family)).chain([Kind::Tree, Kind::Digests]) {
+            for kind in Family::ALL.iter().map(|family| RootKind::Packages(*family)).chain([RootKind::Tree, RootKind::Digests]) {
                 for bytes in [text.as_bytes(), &bytes] {
                     let Ok(listing) = read(kind, bytes) else { continue };
                     prop_assert!(listing.files.len() <= FILES_MAX);

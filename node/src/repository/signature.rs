@@ -11,9 +11,9 @@ use std::time::Duration;
 use base64::Engine;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::root::place;
+use super::root::locate;
 use crate::content::Url;
-use crate::family::Signed;
+use crate::family::SignatureLocation;
 use crate::os::process;
 
 /// Maximum size of a keyring file, in bytes.
@@ -24,30 +24,30 @@ const NO_PROGRAM: &str = "a keyring is configured, but neither gpgv nor sqv is i
 /// The programs that verify signatures, in the order of preference.
 const PROGRAMS: [(&str, &[&str]); 2] = [("gpgv", &["--quiet", "--status-fd", "2"]), ("sqv", &[])];
 
-/// A signed sample text with which [`examine`] tests verification. `SAMPLE_KEY` is the matching public key.
+/// A signed sample text with which [`self_test`] tests verification. `SAMPLE_KEY` is the matching public key.
 const SAMPLE: &[u8] = include_bytes!("signature/sample.asc");
 const SAMPLE_KEY: &str = include_str!("signature/sample_key.asc");
 
 /// Timeout for one run of the verification program.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The location of the signature for a top-level metadata file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Signature {
     /// The signature is inline, as in `InRelease`.
-    Within,
+    Inline,
     /// The signature is a detached file at this URL.
-    Beside(Url),
+    Detached(Url),
 }
 
 impl Signature {
     /// Returns where the signature for the top-level metadata at `root` is, or `None` if the node cannot verify it.
     pub fn of(root: &Url) -> Option<Self> {
         let name = root.as_str().rsplit('/').next()?;
-        match place(root)?.kind.metadata()?.signature(name) {
-            Signed::Within => Some(Self::Within),
-            Signed::Beside(ending) => Url::parse(&format!("{root}{ending}")).ok().map(Self::Beside),
-            Signed::ByClients => None,
+        match locate(root)?.kind.metadata()?.signature(name) {
+            SignatureLocation::Inline => Some(Self::Inline),
+            SignatureLocation::Detached(ending) => Url::parse(&format!("{root}{ending}")).ok().map(Self::Detached),
+            SignatureLocation::ByClients => None,
         }
     }
 
@@ -55,12 +55,12 @@ impl Signature {
     pub fn root_of(file: &Url) -> Option<Url> {
         let text = file.as_str();
         let root = Url::parse(&text[..text.rfind('.')?]).ok()?;
-        (Self::of(&root) == Some(Self::Beside(file.clone()))).then_some(root)
+        (Self::of(&root) == Some(Self::Detached(file.clone()))).then_some(root)
     }
 }
 
 /// Verifies top-level metadata against a detached `signature`, or against its inline signature if none is given. This
-/// blocks for up to `PATIENCE`.
+/// blocks for up to `TIMEOUT`.
 ///
 /// # Errors
 /// Returns a message that explains why the metadata cannot be trusted.
@@ -84,16 +84,16 @@ fn check(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String
     for (program, options) in PROGRAMS {
         let mut command = Command::new(program);
         command.args(options).args(keyrings.iter().map(|keys| format!("--keyring={}", path(keys))));
-        match process::run(command.args([path(&signature), path(&text)]), PATIENCE) {
+        match process::run(command.args([path(&signature), path(&text)]), TIMEOUT) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(format!("{program}: {error}")),
             Ok(ended) if ended.status.success() => return Ok(()),
             Ok(ended) => {
-                let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-                if has_good_signature(&said) {
+                let output = String::from_utf8_lossy(&ended.stderr).into_owned();
+                if has_good_signature(&output) {
                     return Ok(());
                 }
-                let lines = said.lines().filter(|line| !line.is_empty() && !line.starts_with(STATUS));
+                let lines = output.lines().filter(|line| !line.is_empty() && !line.starts_with(STATUS));
                 return Err(lines.collect::<Vec<_>>().join("; ").chars().take(500).collect());
             }
         }
@@ -106,8 +106,8 @@ const STATUS: &str = "[GNUPG:] ";
 
 /// Returns whether the output of `gpgv` reports a good signature and no bad one. As in apt, one good signature is
 /// enough: distributions sign with both an old key and its successor, and a keyring may contain only one of them.
-fn has_good_signature(said: &str) -> bool {
-    let words = || said.lines().filter_map(|line| line.strip_prefix(STATUS)?.split(' ').next());
+fn has_good_signature(output: &str) -> bool {
+    let words = || output.lines().filter_map(|line| line.strip_prefix(STATUS)?.split(' ').next());
     words().any(|word| word == "GOODSIG") && !words().any(|word| word == "BADSIG")
 }
 
@@ -115,7 +115,7 @@ fn has_good_signature(said: &str) -> bool {
 ///
 /// # Errors
 /// Returns a message that explains why verification is not possible.
-pub fn examine(keyring: &Path) -> Result<(), String> {
+pub fn self_test(keyring: &Path) -> Result<(), String> {
     let keys = keys(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
     if keys.is_empty() {
         return Err(format!("the keyring {} has no keys", keyring.display()));
@@ -198,13 +198,13 @@ mod tests {
 
     #[test]
     fn signature_location_follows_from_metadata_url() {
-        assert_eq!(Signature::of(&url("dists/s/InRelease")), Some(Signature::Within));
+        assert_eq!(Signature::of(&url("dists/s/InRelease")), Some(Signature::Inline));
         for (root, beside) in [
             ("dists/s/Release", "dists/s/Release.gpg"),
             ("repodata/repomd.xml", "repodata/repomd.xml.asc"),
             ("core/os/core.db", "core/os/core.db.sig"),
         ] {
-            assert_eq!(Signature::of(&url(root)), Some(Signature::Beside(url(beside))));
+            assert_eq!(Signature::of(&url(root)), Some(Signature::Detached(url(beside))));
             assert_eq!(Signature::root_of(&url(beside)), Some(url(root)));
         }
         assert_eq!(Signature::of(&url("main/x86_64/APKINDEX.tar.gz")), None);

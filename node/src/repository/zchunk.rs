@@ -22,8 +22,8 @@ const EXPANDED_SUMS: u64 = 1 << 2;
 
 /// The compressed and decompressed sizes of a chunk, in bytes.
 struct Chunk {
-    packed: usize,
-    expanded: usize,
+    compressed: usize,
+    decompressed: usize,
 }
 
 /// A reader that yields the decompressed content of a zchunk file.
@@ -32,9 +32,9 @@ pub(super) struct Zchunk<R> {
     /// `None` if the chunks are not compressed.
     decompressor: Option<Decompressor<'static>>,
     chunks: std::vec::IntoIter<Chunk>,
-    packed: Vec<u8>,
-    expanded: Vec<u8>,
-    /// The number of bytes of `expanded` that have already been returned.
+    compressed: Vec<u8>,
+    decompressed: Vec<u8>,
+    /// The number of bytes of `decompressed` that have already been returned.
     at: usize,
 }
 
@@ -49,62 +49,62 @@ impl<R: Read> Zchunk<R> {
         let sum = checksum_length(number(&mut input)?)?;
         let length = number(&mut input)?;
         if magic != MAGIC || length > HEADER_MAX {
-            return Err(bad("the header is invalid"));
+            return Err(invalid_data("the header is invalid"));
         }
         skip(&mut input, sum)?;
         let mut header = Vec::new();
         input.by_ref().take(length).read_to_end(&mut header)?;
         if header.len() as u64 != length {
-            return Err(bad("the header is truncated"));
+            return Err(invalid_data("the header is truncated"));
         }
         let (is_compressed, chunks) = index(&mut &header[..], sum)?;
         let mut file = Self {
             input,
             decompressor: None,
             chunks: chunks.into_iter(),
-            packed: Vec::new(),
-            expanded: Vec::new(),
+            compressed: Vec::new(),
+            decompressed: Vec::new(),
             at: 0,
         };
         // The first chunk, which may be empty, is the compression dictionary for the others.
-        let dictionary = file.chunks.next().ok_or_else(|| bad("the dictionary is missing"))?;
+        let dictionary = file.chunks.next().ok_or_else(|| invalid_data("the dictionary is missing"))?;
         if is_compressed {
             file.decompressor = Some(Decompressor::new()?);
-            file.expand(&dictionary)?;
-            file.decompressor = Some(Decompressor::with_dictionary(&std::mem::take(&mut file.expanded))?);
+            file.decompress_chunk(&dictionary)?;
+            file.decompressor = Some(Decompressor::with_dictionary(&std::mem::take(&mut file.decompressed))?);
         } else {
-            file.expand(&dictionary)?;
-            file.expanded.clear();
+            file.decompress_chunk(&dictionary)?;
+            file.decompressed.clear();
         }
         Ok(file)
     }
 
-    fn expand(&mut self, chunk: &Chunk) -> io::Result<()> {
-        self.packed.clear();
+    fn decompress_chunk(&mut self, chunk: &Chunk) -> io::Result<()> {
+        self.compressed.clear();
         self.at = 0;
-        self.input.by_ref().take(chunk.packed as u64).read_to_end(&mut self.packed)?;
-        if self.packed.len() != chunk.packed {
-            return Err(bad("a chunk is truncated"));
+        self.input.by_ref().take(chunk.compressed as u64).read_to_end(&mut self.compressed)?;
+        if self.compressed.len() != chunk.compressed {
+            return Err(invalid_data("a chunk is truncated"));
         }
         match &mut self.decompressor {
-            _ if chunk.packed == 0 => self.expanded.clear(),
-            Some(decompressor) => self.expanded = decompressor.decompress(&self.packed, chunk.expanded)?,
-            None => std::mem::swap(&mut self.packed, &mut self.expanded),
+            _ if chunk.compressed == 0 => self.decompressed.clear(),
+            Some(decompressor) => self.decompressed = decompressor.decompress(&self.compressed, chunk.decompressed)?,
+            None => std::mem::swap(&mut self.compressed, &mut self.decompressed),
         }
-        match self.expanded.len() == chunk.expanded {
+        match self.decompressed.len() == chunk.decompressed {
             true => Ok(()),
-            false => Err(bad("the length of a chunk does not match the header")),
+            false => Err(invalid_data("the length of a chunk does not match the header")),
         }
     }
 }
 
 impl<R: Read> Read for Zchunk<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.expanded.len() {
+        while self.at == self.decompressed.len() {
             let Some(chunk) = self.chunks.next() else { return Ok(0) };
-            self.expand(&chunk)?;
+            self.decompress_chunk(&chunk)?;
         }
-        let read = (&self.expanded[self.at..]).read(buf)?;
+        let read = (&self.decompressed[self.at..]).read(buf)?;
         self.at += read;
         Ok(read)
     }
@@ -115,12 +115,12 @@ fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
     skip(header, sum)?;
     let flags = number(header)?;
     if flags & !(OPTIONAL_ELEMENTS | EXPANDED_SUMS) != 0 {
-        return Err(bad("the header has unknown flags"));
+        return Err(invalid_data("the header has unknown flags"));
     }
     let is_compressed = match number(header)? {
         0 => false,
         2 => true,
-        _ => return Err(bad("unknown compression type")),
+        _ => return Err(invalid_data("unknown compression type")),
     };
     if flags & OPTIONAL_ELEMENTS != 0 {
         for _ in 0..number(header)? {
@@ -130,7 +130,7 @@ fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
         }
     }
     let length = usize::try_from(number(header)?).ok().filter(|length| *length <= header.len());
-    let mut index = &header[..length.ok_or_else(|| bad("the header is truncated"))?];
+    let mut index = &header[..length.ok_or_else(|| invalid_data("the header is truncated"))?];
     let sums = checksum_length(number(&mut index)?)? * if flags & EXPANDED_SUMS == 0 { 1 } else { 2 };
     let _count = number(&mut index)?;
     let mut chunks = Vec::new();
@@ -140,9 +140,9 @@ fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
             usize::try_from(number(&mut index)?)
                 .ok()
                 .filter(|n| *n <= CHUNK_MAX)
-                .ok_or_else(|| bad("a chunk is too long"))
+                .ok_or_else(|| invalid_data("a chunk is too long"))
         };
-        chunks.push(Chunk { packed: length()?, expanded: length()? });
+        chunks.push(Chunk { compressed: length()?, decompressed: length()? });
     }
     Ok((is_compressed, chunks))
 }
@@ -154,7 +154,7 @@ fn checksum_length(kind: u64) -> io::Result<u64> {
         1 => Ok(32),
         2 => Ok(64),
         3 => Ok(16),
-        _ => Err(bad("unknown checksum type")),
+        _ => Err(invalid_data("unknown checksum type")),
     }
 }
 
@@ -170,17 +170,17 @@ fn number(input: &mut impl Read) -> io::Result<u64> {
             return Ok(number);
         }
     }
-    Err(bad("an integer is not terminated"))
+    Err(invalid_data("an integer is not terminated"))
 }
 
 fn skip(input: &mut impl Read, length: u64) -> io::Result<()> {
     match io::copy(&mut input.take(length), &mut io::sink())? == length {
         true => Ok(()),
-        false => Err(bad("the header is truncated")),
+        false => Err(invalid_data("the header is truncated")),
     }
 }
 
-fn bad(what: &'static str) -> io::Error {
+fn invalid_data(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("zchunk: {what}"))
 }
 

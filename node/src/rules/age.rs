@@ -10,61 +10,61 @@ use super::version;
 use crate::os::clock::Timestamp;
 
 /// The upper limit for a heuristic freshness lifetime.
-const GUESS_MAX: Duration = Duration::from_secs(24 * 3600);
+const HEURISTIC_LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The times at which a request was sent and its response headers arrived.
 #[derive(Debug, Clone, Copy)]
-pub struct Exchange {
-    pub asked_at: Timestamp,
-    pub answered_at: Timestamp,
+pub struct ExchangeTimes {
+    pub requested_at: Timestamp,
+    pub responded_at: Timestamp,
 }
 
 /// Returns the age of a response on arrival (`corrected_initial_age` in RFC 9111 4.2.3). The age is rounded down to
 /// whole seconds, because otherwise a response with a one-second lifetime would never be fresh.
 ///
 /// A `Date` in the future indicates clock skew and counts as an age of zero.
-pub(super) fn initial_age(fields: &HeaderMap, exchange: Exchange) -> Duration {
-    let apparent = date(fields, DATE).map_or(Duration::ZERO, |date| exchange.answered_at.since(date));
-    let on_the_way = exchange.answered_at.since(exchange.asked_at);
-    let corrected = age_field(fields).saturating_add(on_the_way);
+pub(super) fn initial_age(headers: &HeaderMap, exchange: ExchangeTimes) -> Duration {
+    let apparent = date(headers, DATE).map_or(Duration::ZERO, |date| exchange.responded_at.since(date));
+    let on_the_way = exchange.responded_at.since(exchange.requested_at);
+    let corrected = age_header(headers).saturating_add(on_the_way);
     Duration::from_secs(apparent.max(corrected).as_secs().min(DELTA_SECONDS_MAX))
 }
 
-/// Returns the current age of a cached response (RFC 9111 4.2.3). `fields` must come from `kept_fields`, so that `Age`
+/// Returns the current age of a cached response (RFC 9111 4.2.3). `headers` must come from `stored_headers`, so that `Age`
 /// holds the age on arrival. `confirmed_at` is when the response arrived or was last revalidated.
-pub fn current_age(fields: &HeaderMap, confirmed_at: Timestamp, now: Timestamp) -> Duration {
-    let age = age_field(fields).saturating_add(now.since(confirmed_at));
+pub fn current_age(headers: &HeaderMap, confirmed_at: Timestamp, now: Timestamp) -> Duration {
+    let age = age_header(headers).saturating_add(now.since(confirmed_at));
     age.min(Duration::from_secs(DELTA_SECONDS_MAX))
 }
 
 /// Returns the freshness lifetime for a shared cache (RFC 9111 4.2.1): the explicit lifetime if there is one, and
 /// otherwise a heuristic one where that is permitted.
-pub fn lifetime(status: StatusCode, fields: &HeaderMap) -> Duration {
-    let control = Directives::of_answer(fields);
-    explicit_lifetime(&control, fields).unwrap_or_else(|| guessed_lifetime(status, &control, fields))
+pub fn lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
+    let control = Directives::of_response(headers);
+    explicit_lifetime(&control, headers).unwrap_or_else(|| heuristic_lifetime(status, &control, headers))
 }
 
 /// Returns the lifetime from `s-maxage`, `max-age` or `Expires`, in that order. An invalid `Expires`, such as `0` or
 /// `-1`, means already expired (RFC 9111 5.3). The `max-age` in `CDN-Cache-Control` is used if it is shorter, or if it
 /// is the only lifetime given, because it is better than a heuristic.
-pub(super) fn explicit_lifetime(control: &Directives, fields: &HeaderMap) -> Option<Duration> {
-    let said = control.seconds("s-maxage").or_else(|| control.seconds("max-age")).or_else(|| {
-        fields.contains_key(EXPIRES).then(|| match (date(fields, EXPIRES), date(fields, DATE)) {
+pub(super) fn explicit_lifetime(control: &Directives, headers: &HeaderMap) -> Option<Duration> {
+    let explicit = control.seconds("s-maxage").or_else(|| control.seconds("max-age")).or_else(|| {
+        headers.contains_key(EXPIRES).then(|| match (date(headers, EXPIRES), date(headers, DATE)) {
             (Some(expires), Some(date)) => expires.since(date),
             _ => Duration::ZERO,
         })
     });
-    said.into_iter().chain(Directives::for_cdns(fields).seconds("max-age")).min()
+    explicit.into_iter().chain(Directives::for_cdns(headers).seconds("max-age")).min()
 }
 
 /// Returns the heuristic lifetime: a tenth of the time between `Last-Modified` and `Date`, up to one day (RFC 9111
 /// 4.2.2).
-fn guessed_lifetime(status: StatusCode, control: &Directives, fields: &HeaderMap) -> Duration {
+fn heuristic_lifetime(status: StatusCode, control: &Directives, headers: &HeaderMap) -> Duration {
     if !is_heuristically_cacheable(status) && !control.has("public") {
         return Duration::ZERO;
     }
-    match (date(fields, LAST_MODIFIED), date(fields, DATE)) {
-        (Some(modified), Some(date)) => (date.since(modified) / 10).min(GUESS_MAX),
+    match (date(headers, LAST_MODIFIED), date(headers, DATE)) {
+        (Some(modified), Some(date)) => (date.since(modified) / 10).min(HEURISTIC_LIFETIME_MAX),
         _ => Duration::ZERO,
     }
 }
@@ -77,18 +77,18 @@ pub(super) fn is_heuristically_cacheable(status: StatusCode) -> bool {
 
 /// Parses the first value of the `Age` header. An invalid value counts as zero (RFC 9111 5.1), and an excessive one is
 /// capped (RFC 9111 1.2.2).
-pub(super) fn age_field(fields: &HeaderMap) -> Duration {
-    let first = fields.get(AGE).and_then(|v| v.to_str().ok()).and_then(|v| v.split(',').next());
+pub(super) fn age_header(headers: &HeaderMap) -> Duration {
+    let first = headers.get(AGE).and_then(|v| v.to_str().ok()).and_then(|v| v.split(',').next());
     first.and_then(|text| delta_seconds(text.trim())).unwrap_or_default()
 }
 
-fn date(fields: &HeaderMap, name: HeaderName) -> Option<Timestamp> {
-    version::date(fields, name).map(Timestamp::from_system_time)
+fn date(headers: &HeaderMap, name: HeaderName) -> Option<Timestamp> {
+    version::date(headers, name).map(Timestamp::from_system_time)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::fields;
+    use super::super::headers;
     use super::*;
 
     #[test]
@@ -98,9 +98,9 @@ mod tests {
             (&[("cache-control", "max-age=600"), ("cdn-cache-control", "max-age=60")], 60),
             (&[("cache-control", "max-age=60"), ("cdn-cache-control", "max-age=600")], 60),
         ] {
-            assert_eq!(lifetime(StatusCode::OK, &fields(pairs)).as_secs(), seconds, "{pairs:?}");
+            assert_eq!(lifetime(StatusCode::OK, &headers(pairs)).as_secs(), seconds, "{pairs:?}");
         }
-        let control = |pairs| Directives::of_answer(&fields(pairs));
+        let control = |pairs| Directives::of_response(&headers(pairs));
         assert!(control(&[("cache-control", "max-age=60"), ("cdn-cache-control", "no-store")]).has("no-store"));
         assert!(control(&[("cache-control", "no-store"), ("cdn-cache-control", "public")]).has("no-store"));
     }
@@ -137,25 +137,25 @@ mod tests {
             // An excessive age is capped (RFC 9111 1.2.2).
             (&[("date", NOON), ("age", "99999999999999999999")], 5000, 0, 1 << 31),
         ] {
-            let answered_at = NOON_AT + seconds(late_s);
-            let exchange = Exchange { asked_at: Timestamp(answered_at.0 - way_ms), answered_at };
-            assert_eq!(initial_age(&fields(pairs), exchange), seconds(age), "{pairs:?} {way_ms} {late_s}");
+            let responded_at = NOON_AT + seconds(late_s);
+            let exchange = ExchangeTimes { requested_at: Timestamp(responded_at.0 - way_ms), responded_at };
+            assert_eq!(initial_age(&headers(pairs), exchange), seconds(age), "{pairs:?} {way_ms} {late_s}");
         }
         // A `Date` in the future gives an age of zero.
         let early = Timestamp(NOON_AT.0 - 3_600_000);
-        let exchange = Exchange { asked_at: early, answered_at: early };
-        assert_eq!(initial_age(&fields(&[("date", NOON)]), exchange), seconds(0));
+        let exchange = ExchangeTimes { requested_at: early, responded_at: early };
+        assert_eq!(initial_age(&headers(&[("date", NOON)]), exchange), seconds(0));
     }
 
     #[test]
     fn ages_grow_and_do_not_overflow() {
-        let age = |text, by| current_age(&fields(&[("age", text)]), NOON_AT, NOON_AT + seconds(by)).as_secs();
+        let age = |text, by| current_age(&headers(&[("age", text)]), NOON_AT, NOON_AT + seconds(by)).as_secs();
         assert_eq!(age("5", 0), 5);
         assert_eq!(age("5", 60), 65);
         assert_eq!(age("2147483648", 60), 1 << 31);
         assert_eq!(age("0", u64::MAX), 1 << 31);
         // If the clock is set back, the age does not drop below the age on arrival.
-        assert_eq!(current_age(&fields(&[("age", "5")]), NOON_AT, Timestamp(0)), seconds(5));
+        assert_eq!(current_age(&headers(&[("age", "5")]), NOON_AT, Timestamp(0)), seconds(5));
     }
 
     #[test]
@@ -184,16 +184,16 @@ mod tests {
             (StatusCode::FOUND, &[("cache-control", "public"), ("last-modified", ELEVEN), ("date", NOON)], 360),
             (StatusCode::FOUND, &[("cache-control", "max-age=60")], 60),
         ] {
-            assert_eq!(lifetime(status, &fields(pairs)), seconds(life), "{status} {pairs:?}");
+            assert_eq!(lifetime(status, &headers(pairs)), seconds(life), "{status} {pairs:?}");
         }
     }
 
     proptest::proptest! {
         #[test]
         fn age_is_monotonic_and_capped_for_any_input(age in "[0-9,-]{0,25}", asked in proptest::num::u64::ANY, answered in proptest::num::u64::ANY, now in proptest::num::u64::ANY) {
-            let mut head = fields(&[("date", NOON)]);
+            let mut head = headers(&[("date", NOON)]);
             head.extend(http::HeaderValue::from_str(&age).ok().map(|v| (AGE, v)));
-            let exchange = Exchange { asked_at: Timestamp(asked), answered_at: Timestamp(answered) };
+            let exchange = ExchangeTimes { requested_at: Timestamp(asked), responded_at: Timestamp(answered) };
             proptest::prop_assert!(initial_age(&head, exchange).as_secs() <= DELTA_SECONDS_MAX);
             let early = current_age(&head, Timestamp(answered), Timestamp(now));
             let late = current_age(&head, Timestamp(answered), Timestamp(now) + seconds(1));

@@ -17,26 +17,26 @@ pub struct Directives(Vec<(String, Option<String>)>);
 impl Directives {
     /// Parses a message's `Cache-Control` headers, skipping members without a name. Quoted strings can contain
     /// non-ASCII bytes (RFC 9110 5.6.4), so lines are decoded lossily: rejecting a line could hide a `no-store` in it.
-    pub fn of(fields: &HeaderMap) -> Self {
-        Self::in_lines(fields, CACHE_CONTROL)
+    pub fn of(headers: &HeaderMap) -> Self {
+        Self::in_lines(headers, CACHE_CONTROL)
     }
 
     /// Parses the directives addressed to the origin's CDN (`CDN-Cache-Control`, RFC 9213).
-    pub fn for_cdns(fields: &HeaderMap) -> Self {
-        Self::in_lines(fields, HeaderName::from_static("cdn-cache-control"))
+    pub fn for_cdns(headers: &HeaderMap) -> Self {
+        Self::in_lines(headers, HeaderName::from_static("cdn-cache-control"))
     }
 
     /// Works like [`Self::of`] for a response, and adds `no-cache`, `no-store` and `private` from `CDN-Cache-Control`.
     /// Restrictions on the origin's CDN also apply to this cache, but permissions for the CDN do not.
-    pub fn of_answer(fields: &HeaderMap) -> Self {
-        let mut all = Self::of(fields);
+    pub fn of_response(headers: &HeaderMap) -> Self {
+        let mut all = Self::of(headers);
         let forbidding = |name: &str| matches!(name, "no-cache" | "no-store" | "private");
-        all.0.extend(Self::for_cdns(fields).0.into_iter().filter(|(name, _)| forbidding(name)));
+        all.0.extend(Self::for_cdns(headers).0.into_iter().filter(|(name, _)| forbidding(name)));
         all
     }
 
-    fn in_lines(fields: &HeaderMap, name: HeaderName) -> Self {
-        let lines = fields.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
+    fn in_lines(headers: &HeaderMap, name: HeaderName) -> Self {
+        let lines = headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
         Self(lines.flat_map(|line| members(&line).filter_map(directive).collect::<Vec<_>>()).collect())
     }
 
@@ -57,7 +57,7 @@ impl Directives {
     }
 
     /// Returns the header names listed in a directive's argument, as in `private="set-cookie, x-user"`.
-    pub fn field_names(&self, name: &str) -> impl Iterator<Item = HeaderName> {
+    pub fn header_names(&self, name: &str) -> impl Iterator<Item = HeaderName> {
         let arguments = self.0.iter().filter(move |(n, _)| n == name).filter_map(|(_, argument)| argument.as_deref());
         arguments.flat_map(|names| names.split(',')).filter_map(|name| HeaderName::try_from(name.trim()).ok())
     }
@@ -145,11 +145,11 @@ mod tests {
     use http::HeaderValue;
 
     fn of(lines: &[&'static str]) -> Directives {
-        let mut fields = HeaderMap::new();
+        let mut headers = HeaderMap::new();
         for line in lines {
-            fields.append(CACHE_CONTROL, HeaderValue::from_static(line));
+            headers.append(CACHE_CONTROL, HeaderValue::from_static(line));
         }
-        Directives::of(&fields)
+        Directives::of(&headers)
     }
 
     #[test]
@@ -172,9 +172,9 @@ mod tests {
     #[test]
     fn non_ascii_bytes_do_not_hide_no_store() {
         for line in [&b"no-store, x=\"\xe9\""[..], b"x=\"\xc3\", no-store", b"\xff, no-store", b"x=\xe9,no-store"] {
-            let mut fields = HeaderMap::new();
-            fields.insert(CACHE_CONTROL, HeaderValue::from_bytes(line).unwrap());
-            assert!(Directives::of(&fields).has("no-store"), "{line:?}");
+            let mut headers = HeaderMap::new();
+            headers.insert(CACHE_CONTROL, HeaderValue::from_bytes(line).unwrap());
+            assert!(Directives::of(&headers).has("no-store"), "{line:?}");
         }
     }
 
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn qualified_directive_yields_its_header_names() {
-        let names = |line| of(&[line]).field_names("private").map(|n| n.to_string()).collect::<Vec<_>>();
+        let names = |line| of(&[line]).header_names("private").map(|n| n.to_string()).collect::<Vec<_>>();
         assert_eq!(names("private=\"Set-Cookie, x-user\""), ["set-cookie", "x-user"]);
         assert_eq!(names("private=x-user, public"), ["x-user"]);
         assert_eq!(names("private, private=\", a b, c\""), ["c"]);
@@ -213,14 +213,14 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn no_line_panics(line in "[ -~\t]{0,60}") {
-            let mut fields = HeaderMap::new();
+            let mut headers = HeaderMap::new();
             if let Ok(value) = HeaderValue::from_str(&line) {
-                fields.insert(CACHE_CONTROL, value);
+                headers.insert(CACHE_CONTROL, value);
             }
-            let directives = Directives::of(&fields);
+            let directives = Directives::of(&headers);
             let seconds = directives.seconds("max-age").unwrap_or_default();
             proptest::prop_assert!(seconds.as_secs() <= DELTA_SECONDS_MAX);
-            directives.field_names("private").count();
+            directives.header_names("private").count();
         }
 
         #[test]

@@ -8,12 +8,12 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::cache_control;
-use super::version::{date, sole, strongly_equal, weakly_equal};
+use super::version::{date, single_value, strongly_equal, weakly_equal};
 
 /// The result of evaluating a request's preconditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// Respond as if the request were unconditional. `range_counts` evaluates `If-Range` separately.
+    /// Respond as if the request were unconditional. `range_applies` evaluates `If-Range` separately.
     Full,
     /// Respond with 304, because the client already has this version.
     NotModified,
@@ -36,7 +36,7 @@ pub fn evaluate(method: &Method, request: &HeaderMap, stored_status: StatusCode,
     }
     let reads = method == Method::GET || method == Method::HEAD;
     if request.contains_key(IF_MATCH) {
-        if !any_tag(request, IF_MATCH, stored, strongly_equal) {
+        if !any_etag_matches(request, IF_MATCH, stored, strongly_equal) {
             return Condition::PreconditionFailed;
         }
     } else if let (Some(since), Some(modified)) = (date(request, IF_UNMODIFIED_SINCE), date(stored, LAST_MODIFIED))
@@ -45,7 +45,7 @@ pub fn evaluate(method: &Method, request: &HeaderMap, stored_status: StatusCode,
         return Condition::PreconditionFailed;
     }
     if request.contains_key(IF_NONE_MATCH) {
-        return match any_tag(request, IF_NONE_MATCH, stored, weakly_equal) {
+        return match any_etag_matches(request, IF_NONE_MATCH, stored, weakly_equal) {
             true if reads => Condition::NotModified,
             true => Condition::PreconditionFailed,
             false => Condition::Full,
@@ -60,7 +60,7 @@ pub fn evaluate(method: &Method, request: &HeaderMap, stored_status: StatusCode,
 /// Returns whether `If-Range` is absent or allows the range to be served (RFC 9110 13.1.5). An entity tag must match
 /// strongly and a date must match exactly. apt resumes downloads with the date that it received, so a cached
 /// `Last-Modified` must never be rewritten.
-pub fn range_counts(request: &HeaderMap, stored: &HeaderMap) -> bool {
+pub fn range_applies(request: &HeaderMap, stored: &HeaderMap) -> bool {
     let mut conditions = request.get_all(IF_RANGE).iter();
     let Some(condition) = conditions.next() else {
         return true;
@@ -70,7 +70,7 @@ pub fn range_counts(request: &HeaderMap, stored: &HeaderMap) -> bool {
     }
     let text = condition.as_bytes();
     if text.starts_with(b"\"") || text.starts_with(b"W/") {
-        return sole(stored, ETAG).is_some_and(|ours| strongly_equal(condition.as_bytes(), ours.as_bytes()));
+        return single_value(stored, ETAG).is_some_and(|ours| strongly_equal(condition.as_bytes(), ours.as_bytes()));
     }
     match (date(request, IF_RANGE), date(stored, LAST_MODIFIED)) {
         (Some(theirs), Some(ours)) => theirs == ours,
@@ -79,8 +79,13 @@ pub fn range_counts(request: &HeaderMap, stored: &HeaderMap) -> bool {
 }
 
 /// Returns whether any entity tag in the request header `name` matches the cached one. `*` matches any cached response.
-fn any_tag(request: &HeaderMap, name: HeaderName, stored: &HeaderMap, equal: fn(&[u8], &[u8]) -> bool) -> bool {
-    let ours = sole(stored, ETAG).map(HeaderValue::as_bytes);
+fn any_etag_matches(
+    request: &HeaderMap,
+    name: HeaderName,
+    stored: &HeaderMap,
+    equal: fn(&[u8], &[u8]) -> bool,
+) -> bool {
+    let ours = single_value(stored, ETAG).map(HeaderValue::as_bytes);
     let mut tags = request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(cache_control::tags);
     tags.any(|tag| tag == "*" || ours.is_some_and(|ours| equal(tag.as_bytes(), ours)))
 }

@@ -42,18 +42,18 @@ impl Hops {
     /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. The node's own requests start a new `Via`,
     /// because a Squid that is both a client and the parent of the node would reject a request with its own name (403).
     /// `CDN-Loop` is preserved in every request.
-    pub(crate) fn sign(&self, fields: &mut HeaderMap) {
-        append_via(fields, &self.via);
-        fields.append(CDN_LOOP, self.cdn.clone());
+    pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
+        append_via(headers, &self.via);
+        headers.append(CDN_LOOP, self.cdn.clone());
     }
 
     /// Returns the request's `Via` and `CDN-Loop` headers with this node added, for sending to the next proxy.
-    pub(crate) fn passed(&self, fields: &HeaderMap) -> HeaderMap {
-        let mut hops = sites_of(fields);
-        fields.get_all(VIA).iter().for_each(|value| {
+    pub(crate) fn forwarded_headers(&self, headers: &HeaderMap) -> HeaderMap {
+        let mut hops = cdn_loop_headers(headers);
+        headers.get_all(VIA).iter().for_each(|value| {
             hops.append(VIA, value.clone());
         });
-        self.sign(&mut hops);
+        self.add_to(&mut hops);
         hops
     }
 
@@ -75,9 +75,9 @@ impl Hops {
 
     /// Fails if the request has already passed through this node or its site, or through too many proxies. `is_of_site`
     /// returns whether a name belongs to another node of the site.
-    pub(crate) fn check(&self, fields: &HeaderMap, is_of_site: impl Fn(&str) -> bool) -> Result<(), Fault> {
+    pub(crate) fn check(&self, headers: &HeaderMap, is_of_site: impl Fn(&str) -> bool) -> Result<(), Fault> {
         let round = |detail: String| Err(Fault::new(Cause::ForwardingLoop { detail: detail.into() }));
-        let via = fields.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
+        let via = headers.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
         for (before, hop) in via.enumerate() {
             if before >= HOPS_MAX {
                 return round(format!("the request has passed through {HOPS_MAX} proxies"));
@@ -93,7 +93,7 @@ impl Hops {
             }
         }
         // Also check `CDN-Loop`, which proxies must preserve even if they strip `Via` (RFC 8586 section 2).
-        let mut cdn = fields.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
+        let mut cdn = headers.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
         match cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
             true => round("the request has already passed through a node of this site".to_owned()),
             false => Ok(()),
@@ -108,16 +108,16 @@ fn named(cache: &str) -> Cow<'_, str> {
 }
 
 /// Appends `via` to the `Via` header, merging all its values into one line.
-pub(crate) fn append_via(fields: &mut HeaderMap, via: &HeaderValue) {
-    let others = fields.get_all(VIA).iter().chain([via]).filter_map(|value| value.to_str().ok());
+pub(crate) fn append_via(headers: &mut HeaderMap, via: &HeaderValue) {
+    let others = headers.get_all(VIA).iter().chain([via]).filter_map(|value| value.to_str().ok());
     if let Ok(all) = HeaderValue::try_from(others.collect::<Vec<_>>().join(", ")) {
-        fields.insert(VIA, all);
+        headers.insert(VIA, all);
     }
 }
 
 /// Returns only the `CDN-Loop` headers, which are forwarded even in a request that several clients share.
-pub(crate) fn sites_of(fields: &HeaderMap) -> HeaderMap {
-    fields.get_all(CDN_LOOP).iter().map(|value| (CDN_LOOP, value.clone())).collect()
+pub(crate) fn cdn_loop_headers(headers: &HeaderMap) -> HeaderMap {
+    headers.get_all(CDN_LOOP).iter().map(|value| (CDN_LOOP, value.clone())).collect()
 }
 
 /// Returns the node name in a `Via` entry, or `None` if the entry is not from an imirror node.
@@ -133,12 +133,12 @@ mod tests {
     use http::header::COOKIE;
 
     fn check(lines: &[(&'static str, &str)]) -> Result<(), String> {
-        let mut fields = HeaderMap::new();
+        let mut headers = HeaderMap::new();
         for (name, value) in lines {
-            fields.append(*name, value.parse().unwrap());
+            headers.append(*name, value.parse().unwrap());
         }
         let hops = Hops::new("lab1", "b1946ac92492d234").unwrap();
-        hops.check(&fields, |name| name == "lab2").map_err(|fault| {
+        hops.check(&headers, |name| name == "lab2").map_err(|fault| {
             assert_eq!((fault.http_status().as_u16(), fault.label()), (508, "forwarding-loop"));
             fault.to_string()
         })
@@ -181,35 +181,35 @@ mod tests {
     #[test]
     fn forwarded_request_is_rejected_when_it_returns_to_the_site() {
         let ours = Hops::new("lab1", "b1946ac92492d234").unwrap();
-        let mut fields = HeaderMap::new();
+        let mut headers = HeaderMap::new();
         for hop in ["1.1 a", "1.1 b (c), 1.1 d"] {
-            fields.append(VIA, HeaderValue::from_static(hop));
+            headers.append(VIA, HeaderValue::from_static(hop));
         }
-        fields.insert(COOKIE, HeaderValue::from_static("secret"));
-        let fields = ours.passed(&fields);
-        assert_eq!(fields[VIA], "1.1 a, 1.1 b (c), 1.1 d, 1.1 lab1 (imirror)");
-        assert!(!fields.contains_key(COOKIE));
+        headers.insert(COOKIE, HeaderValue::from_static("secret"));
+        let headers = ours.forwarded_headers(&headers);
+        assert_eq!(headers[VIA], "1.1 a, 1.1 b (c), 1.1 d, 1.1 lab1 (imirror)");
+        assert!(!headers.contains_key(COOKIE));
         for hidden in [VIA, CDN_LOOP] {
-            let mut rest = fields.clone();
+            let mut rest = headers.clone();
             rest.remove(&hidden);
             assert!(ours.check(&rest, |_| false).is_err(), "without {hidden}");
             let sister = Hops::new("lab2", "b1946ac92492d234").unwrap();
             assert!(sister.check(&rest, |name| name == "lab1").is_err(), "a sister, without {hidden}");
-            let stranger = Hops::new("lab2", "0000000000000000").unwrap();
-            assert!(stranger.check(&rest, |_| false).is_ok(), "a stranger, without {hidden}");
+            let other_site = Hops::new("lab2", "0000000000000000").unwrap();
+            assert!(other_site.check(&rest, |_| false).is_ok(), "a stranger, without {hidden}");
         }
     }
 
     proptest::proptest! {
         #[test]
         fn no_value_panics(via in "\\PC{0,60}", cdn in "\\PC{0,60}") {
-            let mut fields = HeaderMap::new();
+            let mut headers = HeaderMap::new();
             for (name, value) in [(VIA, via), (CDN_LOOP, cdn)] {
                 if let Ok(value) = HeaderValue::try_from(value) {
-                    fields.insert(name, value);
+                    headers.insert(name, value);
                 }
             }
-            let _ = Hops::new("lab1", "x").unwrap().check(&fields, |_| false);
+            let _ = Hops::new("lab1", "x").unwrap().check(&headers, |_| false);
         }
     }
 }

@@ -18,7 +18,6 @@
 //! In addition, `version` compares versions of a file and `resume` continues interrupted downloads.
 
 mod age;
-mod asking;
 pub mod cache_control;
 pub mod conditional;
 pub mod hops;
@@ -26,22 +25,23 @@ pub mod packages;
 pub mod quirks;
 pub mod resume;
 mod reuse;
+mod shared_request;
 mod storing;
 mod variant;
 pub mod version;
 
-pub use age::{Exchange, current_age, lifetime};
-pub use asking::{shared_fields, tells_who_asks, wants_less};
-pub use reuse::{Failure, Reuse, StoredAnswer, failed, reuse};
+pub use age::{ExchangeTimes, current_age, lifetime};
+pub use reuse::{CacheDecision, RevalidationFailure, StoredResponse, reuse, stale_if_error};
+pub use shared_request::{carries_credentials, is_conditional_or_partial, shared_headers};
 pub use storing::{
-    Head, NotStored, date, freshness_fields, invalidated, is_unsafe, kept_fields, may_be_shared_with, own_fields,
-    storable, update, updated,
+    Head, NotStored, date, freshness_headers, invalidated, is_unsafe, may_be_shared_with, private_headers, storable,
+    stored_headers, update, updated,
 };
-pub use variant::{Admitted, VARIANTS_MAX, Variants, names};
+pub use variant::{AddedVariant, VARIANTS_MAX, Variants, names};
 pub use version::Version;
 
 #[cfg(test)]
-fn fields(pairs: &[(&'static str, &'static str)]) -> http::HeaderMap {
+fn headers(pairs: &[(&'static str, &'static str)]) -> http::HeaderMap {
     let mut map = http::HeaderMap::new();
     for (name, value) in pairs {
         map.append(http::HeaderName::from_static(name), http::HeaderValue::from_static(value));

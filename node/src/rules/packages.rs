@@ -9,19 +9,19 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
 
-use super::age::age_field;
+use super::age::age_header;
 use super::cache_control::Directives;
-use super::reuse::Reuse;
+use super::reuse::CacheDecision;
 use super::storing::{Head, NotStored, date, filtered, is_end_to_end, refuse, update};
-use super::version::add_tags;
+use super::version::add_etags;
 use crate::config::{Freshness, Window};
 use crate::content::Url;
-use crate::family::{self, Class, InRegistry, Wanted};
+use crate::family::{self, Class, ExpectedContent, RegistryPath};
 use crate::os::clock::Timestamp;
 
 /// The parts of a client's request that affect whether a cached copy can be served.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Demand {
+pub struct RequestDirectives {
     /// Whether the client requires revalidation, with `no-cache`, `max-age=0` or `Pragma: no-cache`.
     pub revalidate: bool,
     /// Whether the client forbids fetching. Squid sends `only-if-cached` when this node is its sibling.
@@ -31,22 +31,22 @@ pub struct Demand {
     pub has_some: bool,
 }
 
-impl Demand {
-    pub fn of(fields: &HeaderMap) -> Self {
-        let control = Directives::of(fields);
-        let pragma = !fields.contains_key(CACHE_CONTROL) && fields.get(PRAGMA).is_some_and(|v| v == "no-cache");
+impl RequestDirectives {
+    pub fn of(headers: &HeaderMap) -> Self {
+        let control = Directives::of(headers);
+        let pragma = !headers.contains_key(CACHE_CONTROL) && headers.get(PRAGMA).is_some_and(|v| v == "no-cache");
         let is_old = control.seconds("max-age") == Some(Duration::ZERO);
         Self {
             revalidate: control.has("no-cache") || is_old || pragma,
             only_if_cached: control.has("only-if-cached"),
-            has_some: [RANGE, IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| fields.contains_key(name)),
+            has_some: [RANGE, IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| headers.contains_key(name)),
         }
     }
 }
 
 /// The freshness information about a cached file.
 #[derive(Debug, Clone, Copy)]
-pub struct Facts {
+pub struct FreshnessState {
     /// The time since the file was fetched or last revalidated.
     pub unconfirmed_for: Duration,
     /// Whether the file was verified against a digest in its name, so that it can never become stale.
@@ -57,15 +57,20 @@ pub struct Facts {
 
 /// The cap on upstream's freshness lifetime for a package whose digest is unknown. CDNs often specify a year for every
 /// file.
-const BELIEVED_MAX: Duration = Duration::from_secs(3600);
+const TRUSTED_LIFETIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Decides whether to serve, revalidate or fetch a repository file. `known` is `None` if the file is not cached.
-pub fn decide(class: Class, known: Option<Facts>, demand: Demand, policy: &Freshness) -> Reuse {
+pub fn decide(
+    class: Class,
+    known: Option<FreshnessState>,
+    directives: RequestDirectives,
+    policy: &Freshness,
+) -> CacheDecision {
     let Some(known) = known else {
-        return if demand.only_if_cached { Reuse::NotCached } else { Reuse::Fetch };
+        return if directives.only_if_cached { CacheDecision::NotCached } else { CacheDecision::Fetch };
     };
-    if known.immutable || demand.only_if_cached {
-        return Reuse::Serve;
+    if known.immutable || directives.only_if_cached {
+        return CacheDecision::Serve;
     }
     let window = match class {
         Class::MutableMetadata => policy.metadata,
@@ -73,25 +78,27 @@ pub fn decide(class: Class, known: Option<Facts>, demand: Demand, policy: &Fresh
     };
     let fresh = match window {
         Window::Immutable => true,
-        Window::For(window) => known.unconfirmed_for < window && !demand.revalidate,
+        Window::For(window) => known.unconfirmed_for < window && !directives.revalidate,
         // Mutable metadata is revalidated on every request. For packages, upstream's freshness lifetime is normally
         // trusted.
-        Window::Revalidate if class == Class::MutableMetadata || demand.revalidate || demand.has_some => false,
-        Window::Revalidate => known.lifetime.is_some_and(|lifetime| known.unconfirmed_for < lifetime.min(BELIEVED_MAX)),
+        Window::Revalidate if class == Class::MutableMetadata || directives.revalidate || directives.has_some => false,
+        Window::Revalidate => {
+            known.lifetime.is_some_and(|lifetime| known.unconfirmed_for < lifetime.min(TRUSTED_LIFETIME_MAX))
+        }
     };
-    if fresh { Reuse::Serve } else { Reuse::Validate }
+    if fresh { CacheDecision::Serve } else { CacheDecision::Validate }
 }
 
 /// Checks whether a response with repository content can be stored in a shared cache (RFC 9111 section 3).
-pub fn storable(url: &Url, status: StatusCode, fields: &HeaderMap) -> Result<(), NotStored> {
-    let control = Directives::of(fields);
+pub fn storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
+    let control = Directives::of(headers);
     refuse(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
     // Some registries' storage marks every layer as private, although the node requests layers without an account.
-    let is_public = InRegistry::at(url.path()).is_some_and(|content| content.digest().is_some());
+    let is_public = RegistryPath::parse(url.path()).is_some_and(|content| content.digest().is_some());
     refuse(control.has("private") && !is_public, NotStored::Private)?;
     refuse(control.has("no-store"), NotStored::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
-    let mut varies_by = fields.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
+    let mut varies_by = headers.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
     refuse(varies_by.any(|name| name.trim_ascii() == b"*"), NotStored::Varies)?;
     // The node requested `identity`, so an encoded response must not be shared. The exception is servers that label an
     // already compressed file, such as `Packages.gz`, with its own compression format.
@@ -106,111 +113,116 @@ pub fn storable(url: &Url, status: StatusCode, fields: &HeaderMap) -> Result<(),
             _ => false,
         }
     };
-    refuse(!fields.get_all(CONTENT_ENCODING).iter().all(is_itself), NotStored::Encoded)
+    refuse(!headers.get_all(CONTENT_ENCODING).iter().all(is_itself), NotStored::Encoded)
 }
 
 /// Returns whether the response is a web page, such as a mirror's error page or a captive portal, instead of the
 /// requested file. The first bytes decide, because servers and portals both send wrong content types. A package
 /// labelled as HTML must also have the magic number of its file type.
-pub fn is_page(wanted: &Wanted, url: &Url, fields: &HeaderMap, first: &[u8]) -> bool {
+pub fn is_page(wanted: &ExpectedContent, url: &Url, headers: &HeaderMap, first: &[u8]) -> bool {
     let is_package = wanted.class == Class::Package;
-    family::is_page(first) || is_package && is_web_page(fields) && !family::can_be(url, first)
+    family::is_html(first) || is_package && is_web_page(headers) && !family::is_plausible(url, first)
 }
 
 /// Returns whether `Content-Type` is HTML or XHTML.
-pub fn is_web_page(fields: &HeaderMap) -> bool {
-    let kind = fields.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+pub fn is_web_page(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     let kind = kind.split(|b| *b == b';').next().unwrap_or_default().trim_ascii();
     kind.eq_ignore_ascii_case(b"text/html") || kind.eq_ignore_ascii_case(b"application/xhtml+xml")
 }
 
 /// Returns the headers to cache with a repository file, without those specific to one server. `Age` is kept, but only
 /// to reduce the freshness lifetime.
-pub fn stored_head(fields: &HeaderMap, came_at: Timestamp) -> Head {
-    let mut kept = kept(fields);
+pub fn stored_head(headers: &HeaderMap, came_at: Timestamp) -> Head {
+    let mut kept = kept(headers);
     date(&mut kept, came_at);
-    Head { status: StatusCode::OK, fields: kept }
+    Head { status: StatusCode::OK, headers: kept }
 }
 
 /// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached bytes are kept.
 /// So is `Date`, which shows how old `Last-Modified` was when the file was downloaded.
-pub fn updated(head: &Head, fields: &HeaderMap) -> Head {
+pub fn updated(head: &Head, headers: &HeaderMap) -> Head {
     let mut updated = head.clone();
-    updated.fields.remove(AGE);
-    add_tags(&mut updated.fields, fields);
-    let mut news = kept(fields);
-    [CONTENT_TYPE, DATE, ETAG].iter().for_each(|name| drop(news.remove(name)));
-    update(&mut updated.fields, &news);
+    updated.headers.remove(AGE);
+    add_etags(&mut updated.headers, headers);
+    let mut updates = kept(headers);
+    [CONTENT_TYPE, DATE, ETAG].iter().for_each(|name| drop(updates.remove(name)));
+    update(&mut updated.headers, &updates);
     updated
 }
 
-fn kept(fields: &HeaderMap) -> HeaderMap {
-    filtered(fields, |name| is_end_to_end(name) && *name != CONTENT_RANGE && *name != SERVER)
+fn kept(headers: &HeaderMap) -> HeaderMap {
+    filtered(headers, |name| is_end_to_end(name) && *name != CONTENT_RANGE && *name != SERVER)
 }
 
 /// Returns the response's explicit lifetime for a shared cache (RFC 9111 4.2.1), minus its age on arrival.
-pub fn lifetime(fields: &HeaderMap) -> Option<Duration> {
-    let control = Directives::of(fields);
-    let said = control.seconds("s-maxage").or_else(|| control.seconds("max-age"));
-    said.filter(|_| !control.has("no-cache")).map(|life| life.saturating_sub(age_field(fields)))
+pub fn lifetime(headers: &HeaderMap) -> Option<Duration> {
+    let control = Directives::of(headers);
+    let explicit = control.seconds("s-maxage").or_else(|| control.seconds("max-age"));
+    explicit.filter(|_| !control.has("no-cache")).map(|life| life.saturating_sub(age_header(headers)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Other;
+    use crate::config::OtherContent;
     use http::header::HeaderName;
 
-    fn fields(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
     }
 
     fn policy(metadata: Window, package: Window) -> Freshness {
-        Freshness { metadata, package, other: Other::Pass }
+        Freshness { metadata, package, other: OtherContent::Pass }
     }
 
     const ASK: Window = Window::Revalidate;
 
-    fn known(seconds: u64) -> Option<Facts> {
-        Some(Facts { unconfirmed_for: Duration::from_secs(seconds), immutable: false, lifetime: None })
+    fn known(seconds: u64) -> Option<FreshnessState> {
+        Some(FreshnessState { unconfirmed_for: Duration::from_secs(seconds), immutable: false, lifetime: None })
     }
 
     #[test]
     fn cache_decision_follows_class_policy_and_request() {
-        let none = Demand::default();
-        let insist = Demand { revalidate: true, ..none };
-        let only = Demand { only_if_cached: true, ..none };
-        let has_some = Demand { has_some: true, ..none };
+        let none = RequestDirectives::default();
+        let force_revalidate = RequestDirectives { revalidate: true, ..none };
+        let only = RequestDirectives { only_if_cached: true, ..none };
+        let has_some = RequestDirectives { has_some: true, ..none };
         let minute = Window::For(Duration::from_secs(60));
-        let immutable = known(1_000_000).map(|k| Facts { immutable: true, ..k });
-        let for_a_year = known(3600).map(|k| Facts { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
-        let lives = known(100).map(|k| Facts { lifetime: Some(Duration::from_secs(600)), ..k });
-        for (class, known, demand, policy, decision) in [
-            (Class::Package, None, none, policy(ASK, ASK), Reuse::Fetch),
-            (Class::Package, None, only, policy(ASK, ASK), Reuse::NotCached),
-            (Class::Package, known(1), none, policy(ASK, ASK), Reuse::Validate),
-            (Class::Package, known(1), only, policy(ASK, ASK), Reuse::Serve),
-            (Class::Package, lives, none, policy(ASK, ASK), Reuse::Serve),
-            (Class::Package, lives, insist, policy(ASK, ASK), Reuse::Validate),
-            (Class::Package, lives, has_some, policy(ASK, ASK), Reuse::Validate),
-            (Class::Package, immutable, has_some, policy(ASK, ASK), Reuse::Serve),
-            (Class::Package, for_a_year, none, policy(ASK, ASK), Reuse::Validate),
-            (Class::MutableMetadata, lives, none, policy(ASK, ASK), Reuse::Validate),
-            (Class::Package, known(1), none, policy(ASK, Window::Immutable), Reuse::Serve),
-            (Class::Package, known(1), insist, policy(ASK, Window::Immutable), Reuse::Serve),
-            (Class::MutableMetadata, known(59), none, policy(minute, ASK), Reuse::Serve),
-            (Class::MutableMetadata, known(60), none, policy(minute, ASK), Reuse::Validate),
-            (Class::MutableMetadata, known(59), insist, policy(minute, ASK), Reuse::Validate),
-            (Class::ImmutableMetadata, immutable, insist, policy(ASK, ASK), Reuse::Serve),
+        let immutable = known(1_000_000).map(|k| FreshnessState { immutable: true, ..k });
+        let for_a_year =
+            known(3600).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
+        let lives = known(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
+        for (class, known, directives, policy, decision) in [
+            (Class::Package, None, none, policy(ASK, ASK), CacheDecision::Fetch),
+            (Class::Package, None, only, policy(ASK, ASK), CacheDecision::NotCached),
+            (Class::Package, known(1), none, policy(ASK, ASK), CacheDecision::Validate),
+            (Class::Package, known(1), only, policy(ASK, ASK), CacheDecision::Serve),
+            (Class::Package, lives, none, policy(ASK, ASK), CacheDecision::Serve),
+            (Class::Package, lives, force_revalidate, policy(ASK, ASK), CacheDecision::Validate),
+            (Class::Package, lives, has_some, policy(ASK, ASK), CacheDecision::Validate),
+            (Class::Package, immutable, has_some, policy(ASK, ASK), CacheDecision::Serve),
+            (Class::Package, for_a_year, none, policy(ASK, ASK), CacheDecision::Validate),
+            (Class::MutableMetadata, lives, none, policy(ASK, ASK), CacheDecision::Validate),
+            (Class::Package, known(1), none, policy(ASK, Window::Immutable), CacheDecision::Serve),
+            (Class::Package, known(1), force_revalidate, policy(ASK, Window::Immutable), CacheDecision::Serve),
+            (Class::MutableMetadata, known(59), none, policy(minute, ASK), CacheDecision::Serve),
+            (Class::MutableMetadata, known(60), none, policy(minute, ASK), CacheDecision::Validate),
+            (Class::MutableMetadata, known(59), force_revalidate, policy(minute, ASK), CacheDecision::Validate),
+            (Class::ImmutableMetadata, immutable, force_revalidate, policy(ASK, ASK), CacheDecision::Serve),
         ] {
-            assert_eq!(decide(class, known, demand, &policy), decision, "{class:?} {known:?} {demand:?} {policy:?}");
+            assert_eq!(
+                decide(class, known, directives, &policy),
+                decision,
+                "{class:?} {known:?} {directives:?} {policy:?}"
+            );
         }
     }
 
     #[test]
     fn private_encoded_and_error_responses_are_not_cached() {
         let url = |path: &str| Url::parse(&format!("http://example.org/{path}")).unwrap();
-        let ok = |pairs: &[_]| storable(&url("a.deb"), StatusCode::OK, &fields(pairs));
+        let ok = |pairs: &[_]| storable(&url("a.deb"), StatusCode::OK, &headers(pairs));
         assert_eq!(ok(&[]), Ok(()));
         for harmless in
             ["Accept-Encoding, User-Agent", "Authorization,Cookie", "Origin, Access-Control-Request-Headers", ""]
@@ -230,20 +242,20 @@ mod tests {
             ("Packages", "gzip", false),
             ("primary.xml.zst", "zstd", true),
         ] {
-            let stored = storable(&url(path), StatusCode::OK, &fields(&[("content-encoding", coding)]));
+            let stored = storable(&url(path), StatusCode::OK, &headers(&[("content-encoding", coding)]));
             assert_eq!(stored.is_ok(), is_itself, "{path} {coding}");
         }
-        assert_eq!(storable(&url("a.deb"), StatusCode::NOT_FOUND, &fields(&[])), Err(NotStored::Status));
+        assert_eq!(storable(&url("a.deb"), StatusCode::NOT_FOUND, &headers(&[])), Err(NotStored::Status));
     }
 
     #[test]
     fn web_page_is_detected_by_content_despite_content_type() {
         let html = ["text/html; charset=utf-8", "TEXT/HTML", "text/html ;x", "Application/XHTML+xml;q"];
         for kind in html.into_iter().chain(["application/octet-stream", "text/html5-package"]) {
-            let fields = fields(&[("content-type", kind)]);
+            let fields = headers(&[("content-type", kind)]);
             let is_page = |path: &str, first: &[u8]| {
                 let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
-                is_page(&family::classify(&url).wanted(), &url, &fields, first)
+                is_page(&family::classify(&url).expected_content(), &url, &fields, first)
             };
             for path in ["pool/a_1_amd64.deb", "dists/stable/InRelease"] {
                 assert!(is_page(path, b"\n <!DOCTYPE html><p>Log in"), "{kind}");
@@ -256,7 +268,7 @@ mod tests {
 
     #[test]
     fn freshness_lifetime_follows_the_response_headers() {
-        let of = |value: &'static str| lifetime(&fields(&[("cache-control", value)])).map(|d| d.as_secs());
+        let of = |value: &'static str| lifetime(&headers(&[("cache-control", value)])).map(|d| d.as_secs());
         assert_eq!(of("max-age=600"), Some(600));
         assert_eq!(of("max-age=600, s-maxage=5"), Some(5));
         assert_eq!(of("max-age=99999999999999999999"), Some(1 << 31));
@@ -264,7 +276,7 @@ mod tests {
         assert_eq!(of("max-age=600, no-cache"), None);
         assert_eq!(of("public"), None);
         for (age, left) in [("100", 500), ("99999999999999999999", 0)] {
-            let fields = fields(&[("cache-control", "max-age=600"), ("age", age)]);
+            let fields = headers(&[("cache-control", "max-age=600"), ("age", age)]);
             assert_eq!(lifetime(&fields), Some(Duration::from_secs(left)));
         }
     }
@@ -272,13 +284,13 @@ mod tests {
     #[test]
     fn not_modified_updates_headers_except_date_and_content_type() {
         let came = ("date", "Mon, 02 Jan 2023 03:04:05 GMT");
-        let answer = fields(&[("etag", "\"a\""), ("content-type", "x/y"), ("set-cookie", "a=b"), ("x", "1")]);
+        let response = headers(&[("etag", "\"a\""), ("content-type", "x/y"), ("set-cookie", "a=b"), ("x", "1")]);
         let came_at = Timestamp::from_system_time(httpdate::parse_http_date(came.1).unwrap());
-        let head = stored_head(&answer, came_at);
+        let head = stored_head(&response, came_at);
         let later = ("date", "Tue, 03 Jan 2023 03:04:05 GMT");
         let new =
-            updated(&head, &fields(&[("x", "2"), ("content-length", "0"), ("content-type", "text/plain"), later]));
-        assert_eq!(new.fields, fields(&[("etag", "\"a\""), ("content-type", "x/y"), ("x", "2"), came]));
-        assert_eq!(stored_head(&fields(&[later]), Timestamp::default()).fields, fields(&[later]));
+            updated(&head, &headers(&[("x", "2"), ("content-length", "0"), ("content-type", "text/plain"), later]));
+        assert_eq!(new.headers, headers(&[("etag", "\"a\""), ("content-type", "x/y"), ("x", "2"), came]));
+        assert_eq!(stored_head(&headers(&[later]), Timestamp::default()).headers, headers(&[later]));
     }
 }

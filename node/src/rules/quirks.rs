@@ -7,43 +7,43 @@ use http::{HeaderMap, Method};
 
 use crate::content::Url;
 
-/// Maximum number of parent directories that `places_above` tries.
+/// Maximum number of parent directories that `urls_in_parent_dirs` tries.
 const ABOVE_MAX: usize = 4;
 
 /// Returns the candidate URLs for `path` in the parent directories of a mirror, nearest first. Some RPM repositories
 /// list packages as `../../pool/a.rpm`. The client normalises `/NAME/../../pool/a.rpm` to `/pool/a.rpm`, so the node
 /// cannot tell how many levels up the file is.
-pub fn places_above(mirror: &Url, path: &str) -> impl Iterator<Item = Url> {
-    let folder = mirror.path().trim_end_matches('/');
-    let folders = folder.rmatch_indices('/').map(|(at, _)| &folder[..at]).take(ABOVE_MAX);
-    folders.filter_map(move |above| mirror.with_path_and_query(&format!("{above}{path}")).ok())
+pub fn urls_in_parent_dirs(mirror: &Url, path: &str) -> impl Iterator<Item = Url> {
+    let dir = mirror.path().trim_end_matches('/');
+    let dirs = dir.rmatch_indices('/').map(|(at, _)| &dir[..at]).take(ABOVE_MAX);
+    dirs.filter_map(move |above| mirror.with_path_and_query(&format!("{above}{path}")).ok())
 }
 
-/// Returns whether `key` refers to a file above a repository, as with [`places_above`]. The meaning of such a request
-/// depends on the client.
+/// Returns whether `key` refers to a file above a repository, as with [`urls_in_parent_dirs`]. The meaning of such a
+/// request depends on the client.
 pub fn is_above(key: &Url) -> bool {
     key.path().contains("/../")
 }
 
 /// Returns whether `modified` is a placeholder date. In some file system images, all files are dated 1970 or 1980.
 /// Different content then has the same date, and also the same entity tag if the server derives it from date and size.
-pub fn is_date_of_build(modified: SystemTime) -> bool {
+pub fn is_placeholder_date(modified: SystemTime) -> bool {
     const YEAR_1990: Duration = Duration::from_secs(631_152_000);
     modified < SystemTime::UNIX_EPOCH + YEAR_1990
 }
 
 /// Returns the `Content-Range` value without its unit, parsed as leniently as curl does. Some small servers send
 /// `bytes=0-4/9`, `bytes: 0-4/9` or no unit.
-pub fn content_range(fields: &HeaderMap) -> Option<&str> {
-    let text = fields.get(CONTENT_RANGE)?.to_str().ok()?.trim();
+pub fn content_range(headers: &HeaderMap) -> Option<&str> {
+    let text = headers.get(CONTENT_RANGE)?.to_str().ok()?.trim();
     let has_unit = text.get(..5).is_some_and(|unit| unit.eq_ignore_ascii_case("bytes"));
     Some(if has_unit { text[5..].trim_start_matches([' ', ':', '=']) } else { text })
 }
 
 /// Returns a response's transfer codings, except `identity`, which servers following RFC 2616 (section 3.6) send for an
 /// unencoded body.
-pub fn transfer_codings(fields: &HeaderMap) -> Vec<&[u8]> {
-    let lines = fields.get_all(TRANSFER_ENCODING).iter();
+pub fn transfer_codings(headers: &HeaderMap) -> Vec<&[u8]> {
+    let lines = headers.get_all(TRANSFER_ENCODING).iter();
     let codings = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
     codings.filter(|coding| !coding.eq_ignore_ascii_case(b"identity")).collect()
 }
@@ -65,7 +65,7 @@ mod tests {
     fn parent_directories_are_tried_nearest_first() {
         let places = |mirror: &str| {
             let mirror = Url::parse(mirror).unwrap();
-            places_above(&mirror, "/pool/a.rpm").map(|url| url.path().to_owned()).collect::<Vec<_>>()
+            urls_in_parent_dirs(&mirror, "/pool/a.rpm").map(|url| url.path().to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(
             places("http://example.org/yum/repos/x/"),

@@ -17,7 +17,7 @@ pub const OVERLAP: u64 = 64 * 1024;
 pub struct RangeRequest {
     /// The offset of the first requested byte. It is before the missing part if some bytes must be compared.
     pub from: u64,
-    pub fields: HeaderMap,
+    pub headers: HeaderMap,
 }
 
 /// Builds the request for bytes `start..end` of `version`. If `end` is `None`, the rest of the file is requested.
@@ -26,56 +26,56 @@ pub struct RangeRequest {
 /// Another mirror can have different validators for the same content, so the preceding `OVERLAP` bytes are fetched
 /// again and compared. Without a strong validator, the file is compared from the beginning. No comparison is needed if
 /// the digest is known.
-pub fn question(version: Version<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
-    let validator = strong_validator(version.fields);
+pub fn range_request(version: Version<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
+    let validator = strong_validator(version.headers);
     let from = match (&validator, same_source) {
         _ if version.digest.is_some() => start,
         (Some(_), true) => start,
         (Some(_), false) if version.total.is_some() => start.saturating_sub(OVERLAP),
         _ => 0,
     };
-    let mut fields = HeaderMap::new();
+    let mut headers = HeaderMap::new();
     if from > 0 || end.is_some() {
         let range = match end {
             Some(end) => format!("bytes={from}-{}", end.saturating_sub(1)),
             None => format!("bytes={from}-"),
         };
         if let Ok(range) = HeaderValue::try_from(range) {
-            fields.insert(RANGE, range);
+            headers.insert(RANGE, range);
         }
         if let (Some(validator), true) = (validator, same_source) {
-            fields.insert(IF_RANGE, validator);
+            headers.insert(IF_RANGE, validator);
         }
     }
-    RangeRequest { from, fields }
+    RangeRequest { from, headers }
 }
 
 /// The position of a response body within the whole file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
+pub struct BodyPosition {
     /// The offset of the body's first byte.
     pub at: u64,
     /// The size of the whole file, if the response gives it.
     pub total: Option<u64>,
 }
 
-/// Determines which part of the file the response to `question` contains. Fails if the response is unusable or is for
+/// Determines which part of the file the response to `request` contains. Fails if the response is unusable or is for
 /// another version. If the digest is known, validators are not compared, because the finished download is verified.
-pub fn part(
+pub fn body_position(
     version: Version<'_>,
-    question: &RangeRequest,
+    request: &RangeRequest,
     host: &str,
     status: StatusCode,
-    fields: &HeaderMap,
+    headers: &HeaderMap,
     same_source: bool,
-) -> Result<Part, Fault> {
+) -> Result<BodyPosition, Fault> {
     let changed = || Fault::new(Cause::Changed { host: host.into() });
     let (at, total) = match status {
-        StatusCode::OK => (0, length(fields)),
+        StatusCode::OK => (0, length(headers)),
         StatusCode::PARTIAL_CONTENT => {
-            let range = ContentRange::of(fields).filter(|range| range.is_possible());
+            let range = ContentRange::of(headers).filter(|range| range.is_possible());
             let range = range.ok_or_else(|| Fault::malformed(host, "206 without a usable Content-Range"))?;
-            if range.first != question.from {
+            if range.first != request.from {
                 return Err(Fault::malformed(host, "206 with a range other than the requested one"));
             }
             if version.total.or(range.total).is_none() && version.digest.is_none() {
@@ -85,41 +85,45 @@ pub fn part(
         }
         // The server's file is shorter than the requested offset, so it must be a different version.
         StatusCode::RANGE_NOT_SATISFIABLE => return Err(changed()),
-        other => return Err(Fault::status(host, other, fields)),
+        other => return Err(Fault::status(host, other, headers)),
     };
     let is_other_length = version.total.zip(total).is_some_and(|(ours, theirs)| ours != theirs);
-    let is_other = || version.is_contradicted_by(Version { fields, total, digest: None }, same_source);
-    if is_other_length || version.digest.is_none() && is_other() { Err(changed()) } else { Ok(Part { at, total }) }
+    let is_other = || version.is_contradicted_by(Version { headers, total, digest: None }, same_source);
+    if is_other_length || version.digest.is_none() && is_other() {
+        Err(changed())
+    } else {
+        Ok(BodyPosition { at, total })
+    }
 }
 
 /// Returns whether a response to a request with `Range` and `If-Range` continues an earlier partial download at offset
 /// `from`.
-pub fn continues(version: Version<'_>, from: u64, status: StatusCode, fields: &HeaderMap) -> bool {
-    let question = RangeRequest { from, fields: HeaderMap::new() };
-    status == StatusCode::PARTIAL_CONTENT && part(version, &question, "", status, fields, true).is_ok()
+pub fn continues(version: Version<'_>, from: u64, status: StatusCode, headers: &HeaderMap) -> bool {
+    let request = RangeRequest { from, headers: HeaderMap::new() };
+    status == StatusCode::PARTIAL_CONTENT && body_position(version, &request, "", status, headers, true).is_ok()
 }
 
 /// Returns a validator that is allowed in `If-Range`: a strong entity tag, or else `Last-Modified` if it is strong (RFC
 /// 9110 13.1.5).
-pub fn strong_validator(fields: &HeaderMap) -> Option<HeaderValue> {
-    match fields.get(ETAG) {
+pub fn strong_validator(headers: &HeaderMap) -> Option<HeaderValue> {
+    match headers.get(ETAG) {
         Some(tag) if tag.as_bytes().starts_with(b"\"") => Some(tag.clone()),
-        _ => fields.get(LAST_MODIFIED).filter(|_| modified_long_before(fields)).cloned(),
+        _ => headers.get(LAST_MODIFIED).filter(|_| modified_long_before(headers)).cloned(),
     }
 }
 
 /// Returns whether `Last-Modified` is old enough to be a strong validator (RFC 9110 8.8.2.2). A file that was modified
 /// just before it was sent could have changed again within the same second. The margin also allows for clock skew.
-fn modified_long_before(fields: &HeaderMap) -> bool {
+fn modified_long_before(headers: &HeaderMap) -> bool {
     const LONG: Duration = Duration::from_secs(60);
-    match (date(fields, LAST_MODIFIED), date(fields, DATE)) {
+    match (date(headers, LAST_MODIFIED), date(headers, DATE)) {
         (Some(modified), Some(sent)) => sent.duration_since(modified).is_ok_and(|age| age >= LONG),
         _ => false,
     }
 }
 
-fn length(fields: &HeaderMap) -> Option<u64> {
-    fields.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+fn length(headers: &HeaderMap) -> Option<u64> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
 /// A parsed `Content-Range` header (RFC 9110 14.4). Both `first` and `last` are inclusive.
@@ -132,8 +136,8 @@ pub struct ContentRange {
 }
 
 impl ContentRange {
-    pub fn of(fields: &HeaderMap) -> Option<Self> {
-        let (range, total) = quirks::content_range(fields)?.split_once('/')?;
+    pub fn of(headers: &HeaderMap) -> Option<Self> {
+        let (range, total) = quirks::content_range(headers)?.split_once('/')?;
         let (first, last) = range.split_once('-')?;
         let total = match total.trim() {
             "*" => None,
@@ -179,26 +183,26 @@ mod tests {
     use super::*;
     use crate::content::Digest;
 
-    fn fields(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (n.parse::<HeaderName>().unwrap(), HeaderValue::from_static(v))).collect()
     }
 
     const MODIFIED: &str = "Mon, 02 Jan 2023 03:04:05 GMT";
 
-    fn version(fields: &HeaderMap, digest_known: bool) -> Version<'_> {
-        static DIGEST: LazyLock<Digest> = LazyLock::new(|| Digest::by_length(&"0".repeat(64)).unwrap());
-        Version { fields, total: Some(1_000_000), digest: digest_known.then(|| &*DIGEST) }
+    fn version(headers: &HeaderMap, digest_known: bool) -> Version<'_> {
+        static DIGEST: LazyLock<Digest> = LazyLock::new(|| Digest::from_hex_by_length(&"0".repeat(64)).unwrap());
+        Version { headers, total: Some(1_000_000), digest: digest_known.then(|| &*DIGEST) }
     }
 
     #[test]
     fn resume_request_depends_on_the_known_validators() {
-        let tagged = fields(&[("etag", "\"a\""), ("last-modified", MODIFIED)]);
+        let tagged = headers(&[("etag", "\"a\""), ("last-modified", MODIFIED)]);
         let weak =
-            fields(&[("etag", "W/\"a\""), ("last-modified", MODIFIED), ("date", "Tue, 03 Jan 2023 03:04:05 GMT")]);
-        let bare = fields(&[]);
+            headers(&[("etag", "W/\"a\""), ("last-modified", MODIFIED), ("date", "Tue, 03 Jan 2023 03:04:05 GMT")]);
+        let bare = headers(&[]);
         let ask = |head: &HeaderMap, digest, start, end, same| {
-            let q = question(version(head, digest), start, end, same);
-            let text = |name: &str| q.fields.get(name).map(|v| v.to_str().unwrap().to_owned());
+            let q = range_request(version(head, digest), start, end, same);
+            let text = |name: &str| q.headers.get(name).map(|v| v.to_str().unwrap().to_owned());
             (q.from, text("range"), text("if-range"))
         };
         let some = |s: &str| Some(s.to_owned());
@@ -216,7 +220,7 @@ mod tests {
     #[test]
     fn last_modified_is_strong_only_if_a_minute_old() {
         let strong = |tag: &'static str, modified: &'static str, sent: Option<&'static str>| {
-            let mut head = fields(&[("etag", tag), ("last-modified", modified)]);
+            let mut head = headers(&[("etag", tag), ("last-modified", modified)]);
             head.extend(sent.map(|sent| (DATE, HeaderValue::from_static(sent))));
             strong_validator(&head).map(|value| value.to_str().unwrap().to_owned())
         };
@@ -237,11 +241,11 @@ mod tests {
 
     #[test]
     fn resume_response_is_checked_against_the_known_version() {
-        let ours = fields(&[("etag", "\"a\""), ("last-modified", MODIFIED)]);
+        let ours = headers(&[("etag", "\"a\""), ("last-modified", MODIFIED)]);
         let judge = |digest, same, status: u16, theirs: &[(&'static str, &'static str)]| {
-            let q = RangeRequest { from: 500, fields: HeaderMap::new() };
+            let q = RangeRequest { from: 500, headers: HeaderMap::new() };
             let status = StatusCode::from_u16(status).unwrap();
-            let part = part(version(&ours, digest), &q, "example.org", status, &fields(theirs), same);
+            let part = body_position(version(&ours, digest), &q, "example.org", status, &headers(theirs), same);
             part.map(|part| part.at).map_err(|f| f.label())
         };
         let range = ("content-range", "bytes 500-999999/1000000");

@@ -14,9 +14,9 @@ use crate::os::clock::Timestamp;
 /// limit.
 const STALE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// A cached response whose headers were produced by `kept_fields`.
+/// A cached response whose headers were produced by `stored_headers`.
 #[derive(Debug, Clone, Copy)]
-pub struct StoredAnswer<'a> {
+pub struct StoredResponse<'a> {
     pub head: &'a Head,
     /// When the response arrived or was last revalidated.
     pub confirmed_at: Timestamp,
@@ -24,7 +24,7 @@ pub struct StoredAnswer<'a> {
 
 /// How to handle a request, for repository content and other content alike.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reuse {
+pub enum CacheDecision {
     /// Serve the cached response without contacting upstream.
     Serve,
     /// Serve the cached response and revalidate it in the background (RFC 5861 3).
@@ -39,7 +39,7 @@ pub enum Reuse {
 
 /// The reason why a cached response must be revalidated.
 #[derive(PartialEq)]
-enum Obstacle {
+enum RevalidationReason {
     /// A directive in the request or the response requires revalidation.
     Demanded,
     /// The response is stale, or is not fresh enough for the client.
@@ -47,59 +47,66 @@ enum Obstacle {
 }
 
 /// Decides whether the cached response, if there is one, can satisfy `request` (RFC 9111 4).
-pub fn reuse(request: &HeaderMap, stored: Option<StoredAnswer<'_>>, now: Timestamp) -> Reuse {
-    let wish = Directives::of(request);
+pub fn reuse(request: &HeaderMap, stored: Option<StoredResponse<'_>>, now: Timestamp) -> CacheDecision {
+    let options = Directives::of(request);
     let Some(stored) = stored else {
-        return if wish.has("only-if-cached") { Reuse::NotCached } else { Reuse::Fetch };
+        return if options.has("only-if-cached") { CacheDecision::NotCached } else { CacheDecision::Fetch };
     };
-    let age = current_age(&stored.head.fields, stored.confirmed_at, now);
-    match obstacle(request, &wish, &stored, age) {
-        None => Reuse::Serve,
-        Some(Obstacle::Stale) if may_validate_later(&wish, &stored, age) => Reuse::ServeAndValidate,
-        Some(_) if wish.has("only-if-cached") => Reuse::NotCached,
-        Some(_) => Reuse::Validate,
+    let age = current_age(&stored.head.headers, stored.confirmed_at, now);
+    match revalidation_reason(request, &options, &stored, age) {
+        None => CacheDecision::Serve,
+        Some(RevalidationReason::Stale) if may_validate_later(&options, &stored, age) => {
+            CacheDecision::ServeAndValidate
+        }
+        Some(_) if options.has("only-if-cached") => CacheDecision::NotCached,
+        Some(_) => CacheDecision::Validate,
     }
 }
 
-fn obstacle(request: &HeaderMap, wish: &Directives, stored: &StoredAnswer<'_>, age: Duration) -> Option<Obstacle> {
-    let control = Directives::of_answer(&stored.head.fields);
-    let life = lifetime(stored.head.status, &stored.head.fields);
+fn revalidation_reason(
+    request: &HeaderMap,
+    options: &Directives,
+    stored: &StoredResponse<'_>,
+    age: Duration,
+) -> Option<RevalidationReason> {
+    let control = Directives::of_response(&stored.head.headers);
+    let life = lifetime(stored.head.status, &stored.head.headers);
     // `Pragma` applies only if the request has no `Cache-Control` (RFC 9111 5.4).
     let pragma = !request.contains_key(CACHE_CONTROL)
         && request.get(PRAGMA).is_some_and(|v| v.as_bytes().eq_ignore_ascii_case(b"no-cache"));
-    if wish.has("no-cache") || pragma || control.has_bare("no-cache") {
-        return Some(Obstacle::Demanded);
+    if options.has("no-cache") || pragma || control.has_bare("no-cache") {
+        return Some(RevalidationReason::Demanded);
     }
     let fresh = age < life;
     // A reload does not have to revalidate a fresh `immutable` response (RFC 8246).
     let unchanging = fresh && control.has("immutable");
     // `max-stale` limits how stale a response the client accepts. Without an argument, there is no limit (RFC 9111
     // 5.2.1.2).
-    let tolerance = if wish.has_bare("max-stale") { Some(Duration::MAX) } else { wish.seconds("max-stale") };
+    let tolerance = if options.has_bare("max-stale") { Some(Duration::MAX) } else { options.seconds("max-stale") };
     let max_stale = tolerance.filter(|_| may_be_stale(&control));
-    if let Some(max_age) = wish.seconds("max-age")
+    if let Some(max_age) = options.seconds("max-age")
         && age > max_age.saturating_add(max_stale.unwrap_or_default())
         && !unchanging
     {
-        return Some(Obstacle::Demanded);
+        return Some(RevalidationReason::Demanded);
     }
     // `max-age=0` forces revalidation even if the response is less than a second old.
-    if wish.seconds("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !unchanging {
-        return Some(Obstacle::Demanded);
+    if options.seconds("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !unchanging {
+        return Some(RevalidationReason::Demanded);
     }
-    let min_fresh = wish.seconds("min-fresh").unwrap_or_default();
+    let min_fresh = options.seconds("min-fresh").unwrap_or_default();
     let fresh_enough = fresh && life.saturating_sub(age) >= min_fresh;
     let stale_by = age.saturating_sub(life);
     let tolerated = min_fresh.is_zero() && max_stale.is_some_and(|most| stale_by <= most);
-    (!fresh_enough && !tolerated).then_some(Obstacle::Stale)
+    (!fresh_enough && !tolerated).then_some(RevalidationReason::Stale)
 }
 
 /// Returns whether `stale-while-revalidate` allows serving the response immediately (RFC 5861 3). A client with its own
 /// freshness directives must wait for revalidation.
-fn may_validate_later(wish: &Directives, stored: &StoredAnswer<'_>, age: Duration) -> bool {
-    let control = Directives::of_answer(&stored.head.fields);
-    let stale_by = age.saturating_sub(lifetime(stored.head.status, &stored.head.fields));
-    let undemanding = !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| wish.has(name));
+fn may_validate_later(options: &Directives, stored: &StoredResponse<'_>, age: Duration) -> bool {
+    let control = Directives::of_response(&stored.head.headers);
+    let stale_by = age.saturating_sub(lifetime(stored.head.status, &stored.head.headers));
+    let undemanding = !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| options.has(name));
     let most = control.seconds("stale-while-revalidate");
     may_be_stale(&control) && undemanding && most.is_some_and(|most| stale_by < most)
 }
@@ -113,7 +120,7 @@ fn may_be_stale(control: &Directives) -> bool {
 
 /// The way in which a revalidation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Failure {
+pub enum RevalidationFailure {
     /// Upstream did not respond.
     Unreachable,
     /// Upstream responded with this error status.
@@ -125,20 +132,25 @@ pub enum Failure {
 ///
 /// By default, a stale response can be served while upstream is unreachable (RFC 9111 4.2.4), but not after a 5xx
 /// status. That requires `stale-if-error` in the response or the request (RFC 5861 4), which also sets the time limit.
-pub fn failed(request: &HeaderMap, stored: StoredAnswer<'_>, failure: Failure, now: Timestamp) -> Option<Duration> {
-    let control = Directives::of_answer(&stored.head.fields);
-    let wish = Directives::of(request);
-    if !may_be_stale(&control) || wish.has("no-cache") {
+pub fn stale_if_error(
+    request: &HeaderMap,
+    stored: StoredResponse<'_>,
+    failure: RevalidationFailure,
+    now: Timestamp,
+) -> Option<Duration> {
+    let control = Directives::of_response(&stored.head.headers);
+    let options = Directives::of(request);
+    if !may_be_stale(&control) || options.has("no-cache") {
         return None;
     }
-    let granted = control.seconds("stale-if-error").max(wish.seconds("stale-if-error"));
+    let granted = control.seconds("stale-if-error").max(options.seconds("stale-if-error"));
     let most = match failure {
-        Failure::Unreachable => granted.unwrap_or(STALE_MAX),
-        Failure::Status(status) if matches!(status.as_u16(), 500 | 502 | 503 | 504) => granted?,
-        Failure::Status(_) => return None,
+        RevalidationFailure::Unreachable => granted.unwrap_or(STALE_MAX),
+        RevalidationFailure::Status(status) if matches!(status.as_u16(), 500 | 502 | 503 | 504) => granted?,
+        RevalidationFailure::Status(_) => return None,
     };
-    let age = current_age(&stored.head.fields, stored.confirmed_at, now);
-    let stale_by = age.saturating_sub(lifetime(stored.head.status, &stored.head.fields));
+    let age = current_age(&stored.head.headers, stored.confirmed_at, now);
+    let stale_by = age.saturating_sub(lifetime(stored.head.status, &stored.head.headers));
     (stale_by <= most).then_some(age)
 }
 

@@ -7,7 +7,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::age::{Exchange, explicit_lifetime, initial_age, is_heuristically_cacheable};
+use super::age::{ExchangeTimes, explicit_lifetime, initial_age, is_heuristically_cacheable};
 use super::cache_control::Directives;
 use super::version;
 use crate::content::Url;
@@ -17,7 +17,7 @@ use crate::os::clock::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
     pub status: StatusCode,
-    pub fields: HeaderMap,
+    pub headers: HeaderMap,
 }
 
 /// The reason why a response is not cached.
@@ -48,8 +48,8 @@ pub enum NotStored {
 
 /// Checks whether the response to a GET request can be cached (RFC 9111 3). The caller must check that the body is
 /// complete.
-pub fn storable(request: &HeaderMap, status: StatusCode, fields: &HeaderMap) -> Result<(), NotStored> {
-    let control = Directives::of_answer(fields);
+pub fn storable(request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
+    let control = Directives::of_response(headers);
     let shared = control.has("public") || control.has("s-maxage");
     refuse(!matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304), NotStored::Status)?;
     refuse(Directives::of(request).has("no-store"), NotStored::RequestNoStore)?;
@@ -63,14 +63,14 @@ pub fn storable(request: &HeaderMap, status: StatusCode, fields: &HeaderMap) -> 
     refuse(request.contains_key(AUTHORIZATION) && !with_leave, NotStored::Authorized)?;
     // RFC 9111 7.3 expects servers to mark responses with cookies as private, but they often do not. Require explicit
     // permission to share them.
-    let cookies = fields.contains_key(SET_COOKIE) || request.contains_key(COOKIE);
+    let cookies = headers.contains_key(SET_COOKIE) || request.contains_key(COOKIE);
     refuse(cookies && !shared, NotStored::Cookie)?;
-    refuse(super::names(fields).is_none(), NotStored::Varies)?;
-    let explicit = explicit_lifetime(&control, fields);
+    refuse(super::names(headers).is_none(), NotStored::Varies)?;
+    let explicit = explicit_lifetime(&control, headers);
     let permitted = control.has("public") || explicit.is_some() || is_heuristically_cacheable(status);
     refuse(!permitted, NotStored::NotPermitted)?;
     let fresh = explicit.is_some_and(|life| !life.is_zero());
-    let validated = fields.contains_key(ETAG) || fields.contains_key(LAST_MODIFIED);
+    let validated = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
     refuse(!fresh && !validated, NotStored::Useless)
 }
 
@@ -81,41 +81,41 @@ pub(super) fn refuse(refused: bool, why: NotStored) -> Result<(), NotStored> {
 /// Returns whether a cached response can be served to a request that may carry credentials. `Authorization` requires
 /// the same permission as caching does (RFC 9111 3.5). `Cookie` requires explicit caching headers, because heuristic
 /// freshness does not take cookies into account.
-pub fn may_be_shared_with(request: &HeaderMap, fields: &HeaderMap) -> bool {
+pub fn may_be_shared_with(request: &HeaderMap, headers: &HeaderMap) -> bool {
     let (login, cookie) = (request.contains_key(AUTHORIZATION), request.contains_key(COOKIE));
     if !login && !cookie {
         return true;
     }
-    let control = Directives::of_answer(fields);
+    let control = Directives::of_response(headers);
     let shared = control.has("public") || control.has("s-maxage");
     (!login || shared || control.has("must-revalidate"))
-        && (!cookie || shared || explicit_lifetime(&control, fields).is_some())
+        && (!cookie || shared || explicit_lifetime(&control, headers).is_some())
 }
 
 /// Returns the headers to cache (RFC 9111 3.1). Client-specific headers are removed and a missing `Date` is added.
 /// `Age` is set to the age on arrival, so that the current age can be calculated from the arrival time alone.
-pub fn kept_fields(fields: &HeaderMap, exchange: Exchange) -> HeaderMap {
-    let control = Directives::of_answer(fields);
+pub fn stored_headers(headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
+    let control = Directives::of_response(headers);
     // Drop the headers that `no-cache="…"` (RFC 9111 5.2.2.4) or `private="…"` (RFC 9111 5.2.2.7) lists.
-    let qualified: Vec<_> = control.field_names("no-cache").chain(control.field_names("private")).collect();
-    let mut kept = filtered(fields, |name| is_end_to_end(name) && !qualified.contains(name));
-    date(&mut kept, exchange.answered_at);
-    kept.insert(AGE, initial_age(fields, exchange).as_secs().into());
+    let qualified: Vec<_> = control.header_names("no-cache").chain(control.header_names("private")).collect();
+    let mut kept = filtered(headers, |name| is_end_to_end(name) && !qualified.contains(name));
+    date(&mut kept, exchange.responded_at);
+    kept.insert(AGE, initial_age(headers, exchange).as_secs().into());
     kept
 }
 
 /// Sets `Date` to the arrival time if the response has no valid `Date` (RFC 9110 6.6.1).
-pub fn date(fields: &mut HeaderMap, came_at: Timestamp) {
-    let dated = version::date(fields, DATE).is_some();
+pub fn date(headers: &mut HeaderMap, came_at: Timestamp) {
+    let dated = version::date(headers, DATE).is_some();
     if !dated && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(came_at.to_system_time())) {
-        fields.insert(DATE, now);
+        headers.insert(DATE, now);
     }
 }
 
 /// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached bytes are kept.
-pub fn updated(stored: &HeaderMap, fields: &HeaderMap, exchange: Exchange) -> HeaderMap {
+pub fn updated(stored: &HeaderMap, headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
     let mut updated = stored.clone();
-    update(&mut updated, &kept_fields(fields, exchange));
+    update(&mut updated, &stored_headers(headers, exchange));
     updated
 }
 
@@ -137,21 +137,21 @@ pub fn update(head: &mut HeaderMap, new: &HeaderMap) {
 
 /// Returns only the freshness and validator headers of a 304. This is used for requests with credentials, where the
 /// other headers may be specific to that client.
-pub fn freshness_fields(fields: &HeaderMap) -> HeaderMap {
-    const SAID: [HeaderName; 6] = [AGE, CACHE_CONTROL, DATE, ETAG, EXPIRES, LAST_MODIFIED];
-    filtered(fields, |name| SAID.contains(name))
+pub fn freshness_headers(headers: &HeaderMap) -> HeaderMap {
+    const FRESHNESS_HEADERS: [HeaderName; 6] = [AGE, CACHE_CONTROL, DATE, ETAG, EXPIRES, LAST_MODIFIED];
+    filtered(headers, |name| FRESHNESS_HEADERS.contains(name))
 }
 
 /// Returns the headers that only the original client receives and that are never served from the cache (RFC 9111
 /// 5.2.2.4, 5.2.2.7).
-pub fn own_fields(fields: &HeaderMap) -> HeaderMap {
-    let control = Directives::of_answer(fields);
-    let qualified: Vec<_> = control.field_names("no-cache").chain(control.field_names("private")).collect();
-    filtered(fields, |name| *name == SET_COOKIE || is_end_to_end(name) && qualified.contains(name))
+pub fn private_headers(headers: &HeaderMap) -> HeaderMap {
+    let control = Directives::of_response(headers);
+    let qualified: Vec<_> = control.header_names("no-cache").chain(control.header_names("private")).collect();
+    filtered(headers, |name| *name == SET_COOKIE || is_end_to_end(name) && qualified.contains(name))
 }
 
-pub(super) fn filtered(fields: &HeaderMap, is_kept: impl Fn(&HeaderName) -> bool) -> HeaderMap {
-    fields.iter().filter(|(name, _)| is_kept(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
+pub(super) fn filtered(headers: &HeaderMap, is_kept: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+    headers.iter().filter(|(name, _)| is_kept(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// Returns whether a header describes the cached message, as opposed to one proxy or client. Hop-by-hop headers were
@@ -172,7 +172,7 @@ pub fn invalidated(
     method: &Method,
     url: &Url,
     status: StatusCode,
-    fields: &HeaderMap,
+    headers: &HeaderMap,
     resolve: impl Fn(&Url, &str) -> Option<Url>,
 ) -> Vec<Url> {
     if !is_unsafe(method) || !(status.is_success() || status.is_redirection()) {
@@ -180,7 +180,7 @@ pub fn invalidated(
     }
     let same_origin = |other: &Url| (other.scheme(), other.authority()) == (url.scheme(), url.authority());
     let named = [LOCATION, CONTENT_LOCATION].into_iter().filter_map(|name| {
-        let reference = fields.get(name)?.to_str().ok()?;
+        let reference = headers.get(name)?.to_str().ok()?;
         resolve(url, reference).filter(same_origin)
     });
     let mut all: Vec<_> = std::iter::once(url.clone()).chain(named).collect();

@@ -15,15 +15,15 @@ pub const VARIANTS_MAX: usize = 16;
 
 /// Returns the sorted names of the request headers by which a response varies. Returns `None` if `Vary` is `*`, which
 /// matches no request, or is invalid or too long. A response with a content coding always varies by `Accept-Encoding`.
-pub fn names(fields: &HeaderMap) -> Option<Vec<HeaderName>> {
+pub fn names(headers: &HeaderMap) -> Option<Vec<HeaderName>> {
     let mut names = Vec::new();
-    for line in fields.get_all(VARY) {
+    for line in headers.get_all(VARY) {
         for name in line.to_str().ok()?.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             // `HeaderName` accepts `*` as a valid name, so it must be rejected explicitly.
             names.push(HeaderName::try_from(name).ok().filter(|_| !name.contains('*'))?);
         }
     }
-    let coded = fields.get(CONTENT_ENCODING).is_some_and(|v| !v.as_bytes().eq_ignore_ascii_case(b"identity"));
+    let coded = headers.get(CONTENT_ENCODING).is_some_and(|v| !v.as_bytes().eq_ignore_ascii_case(b"identity"));
     names.extend(coded.then_some(ACCEPT_ENCODING));
     names.sort_by(|a, b| a.as_str().cmp(b.as_str()));
     names.dedup();
@@ -45,7 +45,7 @@ pub struct Variants {
 
 /// The result of adding a variant: the updated record and the variant's cache key.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Admitted {
+pub struct AddedVariant {
     pub variants: Variants,
     pub key: KeyHash,
     /// The keys of variants that the caller should remove from the cache.
@@ -60,30 +60,30 @@ impl Variants {
 
     /// Decodes the record from a cache entry's headers. Returns `None` if the entry is an ordinary response.
     pub fn read(head: &Head) -> Option<Self> {
-        let fields = &head.fields;
+        let headers = &head.headers;
         let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
         let key = |value: &HeaderValue| u128::from_str_radix(value.to_str().ok()?, 16).ok();
         (head.status == Self::STATUS).then_some(())?;
         Some(Self {
-            generation: fields.get(Self::GENERATION).and_then(text)?,
-            names: names(fields).filter(|names| !names.is_empty())?,
-            keys: fields.get_all(Self::KEY).iter().filter_map(key).map(|key| KeyHash(key.to_be_bytes())).collect(),
+            generation: headers.get(Self::GENERATION).and_then(text)?,
+            names: names(headers).filter(|names| !names.is_empty())?,
+            keys: headers.get_all(Self::KEY).iter().filter_map(key).map(|key| KeyHash(key.to_be_bytes())).collect(),
         })
     }
 
     /// Encodes the record as the headers of a cache entry.
     pub fn head(&self) -> Head {
-        let mut fields = HeaderMap::new();
-        fields.extend(HeaderValue::try_from(&self.generation).ok().map(|value| (Self::GENERATION, value)));
+        let mut headers = HeaderMap::new();
+        headers.extend(HeaderValue::try_from(&self.generation).ok().map(|value| (Self::GENERATION, value)));
         for name in &self.names {
-            fields.append(VARY, HeaderValue::from(name.clone()));
+            headers.append(VARY, HeaderValue::from(name.clone()));
         }
         for key in &self.keys {
             if let Ok(value) = HeaderValue::try_from(format!("{:032x}", u128::from_be_bytes(key.0))) {
-                fields.append(Self::KEY, value);
+                headers.append(Self::KEY, value);
             }
         }
-        Head { status: Self::STATUS, fields }
+        Head { status: Self::STATUS, headers }
     }
 
     /// Returns the cache key of the variant that `request` selects.
@@ -93,7 +93,7 @@ impl Variants {
         for name in &self.names {
             text.push('\n');
             text.push_str(name.as_str());
-            if let Some(value) = normal(name, request) {
+            if let Some(value) = normalise(name, request) {
                 text.push(':');
                 text.push_str(&value);
             }
@@ -103,13 +103,13 @@ impl Variants {
 
     /// Adds the response to `request`, which varies by `names`, to the `known` variants. If it varies by additional
     /// headers, the record switches to the new `generation` and all existing variants are dropped.
-    pub fn admit(
+    pub fn add(
         known: Option<Self>,
         url: &Url,
         request: &HeaderMap,
         names: &[HeaderName],
         generation: String,
-    ) -> Admitted {
+    ) -> AddedVariant {
         let before = known.unwrap_or(Self { generation: String::new(), names: Vec::new(), keys: Vec::new() });
         let mut all: Vec<_> = before.names.iter().chain(names).cloned().collect();
         all.sort_by(|a, b| a.as_str().cmp(b.as_str()));
@@ -126,13 +126,13 @@ impl Variants {
         variants.keys.push(key);
         let surplus = variants.keys.len().saturating_sub(VARIANTS_MAX);
         superfluous.extend(variants.keys.drain(..surplus));
-        Admitted { variants, key, superfluous }
+        AddedVariant { variants, key, superfluous }
     }
 }
 
 /// Normalises a request header so that equivalent values are equal. Returns `None` for a missing header, which differs
 /// from an empty one (RFC 9110 12.5.3). In `Accept-Encoding`, order and case are ignored.
-fn normal(name: &HeaderName, request: &HeaderMap) -> Option<String> {
+fn normalise(name: &HeaderName, request: &HeaderMap) -> Option<String> {
     let lines: Vec<_> = request.get_all(name).iter().map(|line| String::from_utf8_lossy(line.as_bytes())).collect();
     if lines.is_empty() {
         return None;
@@ -149,13 +149,13 @@ fn normal(name: &HeaderName, request: &HeaderMap) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fields;
+    use super::super::headers;
     use super::*;
 
     #[test]
     fn vary_yields_sorted_names_or_none_if_unusable_rfc9110_12_5_5() {
         let names =
-            |pairs| names(&fields(pairs)).map(|n| n.iter().map(|n| n.to_string()).collect::<Vec<_>>().join(" "));
+            |pairs| names(&headers(pairs)).map(|n| n.iter().map(|n| n.to_string()).collect::<Vec<_>>().join(" "));
         for (pairs, expected) in [
             (&[][..], Some("")),
             (&[("vary", "")], Some("")),
@@ -175,20 +175,20 @@ mod tests {
     }
 
     fn varying(names: &[HeaderName]) -> Variants {
-        Variants::admit(None, &url(), &HeaderMap::new(), names, "1".into()).variants
+        Variants::add(None, &url(), &HeaderMap::new(), names, "1".into()).variants
     }
 
     #[test]
     fn encoded_response_varies_by_accept_encoding() {
-        assert_eq!(names(&fields(&[("content-encoding", "gzip")])), Some(vec![ACCEPT_ENCODING]));
-        assert_eq!(names(&fields(&[("content-encoding", "identity")])), Some(vec![]));
-        assert_eq!(names(&fields(&[("content-encoding", "gzip"), ("vary", "*")])), None);
+        assert_eq!(names(&headers(&[("content-encoding", "gzip")])), Some(vec![ACCEPT_ENCODING]));
+        assert_eq!(names(&headers(&[("content-encoding", "identity")])), Some(vec![]));
+        assert_eq!(names(&headers(&[("content-encoding", "gzip"), ("vary", "*")])), None);
     }
 
     #[test]
     fn equivalent_request_headers_select_the_same_variant_rfc9111_4_1() {
         let varies = varying(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
-        let key = |pairs| varies.key(&url(), &fields(pairs));
+        let key = |pairs| varies.key(&url(), &headers(pairs));
         for (a, b, same) in [
             (&[][..], &[][..], true),
             (&[], &[("user-agent", "x")], true),
@@ -210,14 +210,14 @@ mod tests {
     fn variants_record_round_trips_and_differs_from_a_response() {
         let mut list = varying(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         for coding in ["gzip", "br"] {
-            let request = fields(&[("accept-encoding", coding)]);
-            list = Variants::admit(Some(list), &url(), &request, &[ACCEPT_ENCODING], "2".into()).variants;
+            let request = headers(&[("accept-encoding", coding)]);
+            list = Variants::add(Some(list), &url(), &request, &[ACCEPT_ENCODING], "2".into()).variants;
         }
         assert_eq!((list.keys.len(), list.generation.as_str()), (3, "1"));
         let head = list.head();
         assert_eq!(Variants::read(&head), Some(list));
         assert_eq!(Variants::read(&Head { status: StatusCode::OK, ..head.clone() }), None);
-        assert_eq!(Variants::read(&Head { fields: HeaderMap::new(), ..head }), None);
+        assert_eq!(Variants::read(&Head { headers: HeaderMap::new(), ..head }), None);
     }
 
     #[test]
@@ -227,7 +227,7 @@ mod tests {
         for i in 0..=VARIANTS_MAX {
             let request =
                 HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::try_from(format!("coding-{i}")).unwrap())]);
-            let admitted = Variants::admit(list, &url(), &request, &[ACCEPT_ENCODING], "1".into());
+            let admitted = Variants::add(list, &url(), &request, &[ACCEPT_ENCODING], "1".into());
             keys.push(admitted.key);
             let gone: &[KeyHash] = if i == VARIANTS_MAX { &keys[..1] } else { &[] };
             assert_eq!(admitted.superfluous, gone);
@@ -241,15 +241,15 @@ mod tests {
         let before = varying(&[ACCEPT_ENCODING]);
         let old = before.key(&url(), &HeaderMap::new());
         let more = [http::header::ACCEPT_LANGUAGE];
-        let after = Variants::admit(Some(before.clone()), &url(), &HeaderMap::new(), &more, "2".into());
+        let after = Variants::add(Some(before.clone()), &url(), &HeaderMap::new(), &more, "2".into());
         assert_eq!(after.variants.names, [ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         assert_eq!(after.superfluous, [old]);
         assert_ne!(after.key, old);
         // A response that varies by fewer headers, or by none, keeps the existing key.
-        let less = Variants::admit(Some(before), &url(), &HeaderMap::new(), &[], "2".into());
+        let less = Variants::add(Some(before), &url(), &HeaderMap::new(), &[], "2".into());
         assert_eq!((less.key, less.superfluous), (old, vec![]));
         // If the record is lost, the old variants become unreachable.
-        let lost = Variants::admit(None, &url(), &HeaderMap::new(), &[ACCEPT_ENCODING], "3".into());
+        let lost = Variants::add(None, &url(), &HeaderMap::new(), &[ACCEPT_ENCODING], "3".into());
         assert_ne!(lost.key, old);
     }
 

@@ -5,14 +5,14 @@ use std::time::{Duration, SystemTime};
 use http::header::{DATE, ETAG, HeaderName, IF_MODIFIED_SINCE, IF_NONE_MATCH, LAST_MODIFIED};
 use http::{HeaderMap, HeaderValue};
 
-use super::quirks::is_date_of_build;
+use super::quirks::is_placeholder_date;
 use crate::content::Digest;
 
 /// The information that identifies one version of a file.
 #[derive(Debug, Clone, Copy)]
 pub struct Version<'a> {
     /// The headers of the response that delivered this version.
-    pub fields: &'a HeaderMap,
+    pub headers: &'a HeaderMap,
     pub total: Option<u64>,
     /// The expected digest, if it identifies the exact bytes ([`Digest::is_exact`]).
     pub digest: Option<&'a Digest>,
@@ -27,25 +27,25 @@ pub enum Comparison {
 }
 
 /// Maximum number of entity tags stored for one file.
-const TAGS_MAX: usize = 8;
+const ETAGS_MAX: usize = 8;
 
 /// Returns the entity tags of a cached file. Servers behind one host name can use different tags for the same bytes.
 /// Clients receive the first tag.
-fn tags(fields: &HeaderMap) -> impl Iterator<Item = &HeaderValue> {
-    fields.get_all(ETAG).iter()
+fn etags(headers: &HeaderMap) -> impl Iterator<Item = &HeaderValue> {
+    headers.get_all(ETAG).iter()
 }
 
 /// Returns whether the file has been seen with several entity tags, in which case a different tag does not imply a
 /// different version.
-pub fn has_several_tags(fields: &HeaderMap) -> bool {
-    tags(fields).nth(1).is_some()
+pub fn has_several_etags(headers: &HeaderMap) -> bool {
+    etags(headers).nth(1).is_some()
 }
 
-/// Adds the entity tags from another response that had the same content, up to `TAGS_MAX`.
-pub fn add_tags(fields: &mut HeaderMap, other: &HeaderMap) {
-    for tag in tags(other) {
-        if tags(fields).count() < TAGS_MAX && tags(fields).all(|known| known != tag) {
-            fields.append(ETAG, tag.clone());
+/// Adds the entity tags from another response that had the same content, up to `ETAGS_MAX`.
+pub fn add_etags(headers: &mut HeaderMap, other: &HeaderMap) {
+    for tag in etags(other) {
+        if etags(headers).count() < ETAGS_MAX && etags(headers).all(|known| known != tag) {
+            headers.append(ETAG, tag.clone());
         }
     }
 }
@@ -60,11 +60,11 @@ impl Version<'_> {
     /// matching tag, but does not confirm a matching date.
     pub fn compare(self, theirs: Version<'_>, one_server: bool) -> Comparison {
         let is_other_length = self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs);
-        let tag = theirs.fields.get(ETAG).filter(|_| self.fields.contains_key(ETAG));
-        let same_tag = tag.map(|b| tags(self.fields).any(|a| a == b || weakly_equal(a.as_bytes(), b.as_bytes())));
+        let tag = theirs.headers.get(ETAG).filter(|_| self.headers.contains_key(ETAG));
+        let same_tag = tag.map(|b| etags(self.headers).any(|a| a == b || weakly_equal(a.as_bytes(), b.as_bytes())));
         let told_apart = one_server && same_tag == Some(false);
-        let strong = tag.is_some_and(|b| tags(self.fields).any(|a| a == b) && !b.as_bytes().starts_with(b"W/"));
-        match (date(self.fields, LAST_MODIFIED), date(theirs.fields, LAST_MODIFIED)) {
+        let strong = tag.is_some_and(|b| etags(self.headers).any(|a| a == b) && !b.as_bytes().starts_with(b"W/"));
+        match (date(self.headers, LAST_MODIFIED), date(theirs.headers, LAST_MODIFIED)) {
             _ if self.digest.is_some() && self.digest == theirs.digest => Comparison::Same,
             _ if strong && !is_other_length => Comparison::Same,
             // A weak tag only guarantees equivalent meaning, so the dates must not differ either.
@@ -72,7 +72,7 @@ impl Version<'_> {
                 Comparison::Same
             }
             (Some(a), Some(b)) if a == b && theirs.total == self.total && !told_apart => Comparison::Same,
-            (Some(a), Some(b)) if b < a && !is_ahead(a, theirs.fields) => Comparison::Older,
+            (Some(a), Some(b)) if b < a && !is_in_future(a, theirs.headers) => Comparison::Older,
             _ => Comparison::Newer,
         }
     }
@@ -80,7 +80,7 @@ impl Version<'_> {
     /// Returns whether `theirs` is definitely a different version. A missing size or validator is not a contradiction.
     pub fn is_contradicted_by(self, theirs: Version<'_>, one_server: bool) -> bool {
         let differs = |name| {
-            let both = self.fields.get(&name).zip(theirs.fields.get(&name));
+            let both = self.headers.get(&name).zip(theirs.headers.get(&name));
             both.is_some_and(|(ours, theirs)| ours != theirs)
         };
         self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs)
@@ -91,29 +91,29 @@ impl Version<'_> {
 
 /// Returns whether `modified` is in the future according to the response's `Date`, allowing one day of clock skew. Such
 /// a date cannot be used to order versions.
-fn is_ahead(modified: SystemTime, theirs: &HeaderMap) -> bool {
+fn is_in_future(modified: SystemTime, theirs: &HeaderMap) -> bool {
     date(theirs, DATE).is_some_and(|now| modified > now + Duration::from_secs(24 * 3600))
 }
 
 /// Returns whether the headers contain a validator for a conditional request.
-pub fn has_validators(fields: &HeaderMap) -> bool {
-    fields.contains_key(ETAG) || fields.contains_key(LAST_MODIFIED)
+pub fn has_validators(headers: &HeaderMap) -> bool {
+    headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED)
 }
 
 /// Returns whether changed content is certain to get a different entity tag. A date alone is not enough, because
 /// reproducible builds always use the same one.
-pub fn tells_versions_apart(fields: &HeaderMap) -> bool {
-    fields.contains_key(ETAG) && !date(fields, LAST_MODIFIED).is_some_and(is_date_of_build)
+pub fn distinguishes_versions(headers: &HeaderMap) -> bool {
+    headers.contains_key(ETAG) && !date(headers, LAST_MODIFIED).is_some_and(is_placeholder_date)
 }
 
 /// Returns the conditional headers for revalidating a cached response (RFC 9110 13.1).
-pub fn conditions(fields: &HeaderMap) -> HeaderMap {
+pub fn conditions(headers: &HeaderMap) -> HeaderMap {
     let mut conditions = HeaderMap::new();
-    let tags: Vec<&[u8]> = tags(fields).map(HeaderValue::as_bytes).collect();
+    let tags: Vec<&[u8]> = etags(headers).map(HeaderValue::as_bytes).collect();
     if let (false, Ok(tags)) = (tags.is_empty(), HeaderValue::from_bytes(&tags.join(&b", "[..]))) {
         conditions.insert(IF_NONE_MATCH, tags);
     }
-    if let Some(date) = fields.get(LAST_MODIFIED) {
+    if let Some(date) = headers.get(LAST_MODIFIED) {
         conditions.insert(IF_MODIFIED_SINCE, date.clone());
     }
     conditions
@@ -121,12 +121,12 @@ pub fn conditions(fields: &HeaderMap) -> HeaderMap {
 
 /// Returns whether a 304 applies to the cached response (RFC 9111 4.3.4). If it names another version, the caller must
 /// repeat the request without conditions.
-pub fn validates(stored: &HeaderMap, fields: &HeaderMap) -> bool {
-    match (fields.get(ETAG), fields.get(LAST_MODIFIED)) {
+pub fn validates(stored: &HeaderMap, headers: &HeaderMap) -> bool {
+    match (headers.get(ETAG), headers.get(LAST_MODIFIED)) {
         (Some(theirs), _) if theirs.as_bytes().starts_with(b"W/") => {
-            tags(stored).any(|ours| weakly_equal(ours.as_bytes(), theirs.as_bytes()))
+            etags(stored).any(|ours| weakly_equal(ours.as_bytes(), theirs.as_bytes()))
         }
-        (Some(theirs), _) => tags(stored).any(|ours| strongly_equal(ours.as_bytes(), theirs.as_bytes())),
+        (Some(theirs), _) => etags(stored).any(|ours| strongly_equal(ours.as_bytes(), theirs.as_bytes())),
         (None, Some(theirs)) => stored.get(LAST_MODIFIED).is_none_or(|ours| ours == theirs),
         (None, None) => true,
     }
@@ -149,13 +149,13 @@ fn is_opaque_tag(tag: &[u8]) -> bool {
 }
 
 /// Parses a date header. Returns `None` if it is missing, repeated or invalid.
-pub fn date(fields: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
-    httpdate::parse_http_date(sole(fields, name)?.to_str().ok()?).ok()
+pub fn date(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
+    httpdate::parse_http_date(single_value(headers, name)?.to_str().ok()?).ok()
 }
 
 /// Returns a header's value if the header occurs exactly once.
-pub fn sole(fields: &HeaderMap, name: HeaderName) -> Option<&HeaderValue> {
-    let mut values = fields.get_all(name).iter();
+pub fn single_value(headers: &HeaderMap, name: HeaderName) -> Option<&HeaderValue> {
+    let mut values = headers.get_all(name).iter();
     let value = values.next()?;
     values.next().is_none().then_some(value)
 }
@@ -167,7 +167,7 @@ mod tests {
     const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
     const ELEVEN: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
 
-    fn fields(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
     }
 
@@ -178,8 +178,8 @@ mod tests {
     ) -> Comparison {
         let length =
             theirs.iter().find(|(name, _)| *name == "content-length").map(|(_, length)| length.parse().unwrap());
-        let (ours, theirs) = (fields(ours), fields(theirs));
-        let of = |fields, total| Version { fields, total, digest: None };
+        let (ours, theirs) = (headers(ours), headers(theirs));
+        let of = |fields, total| Version { headers: fields, total, digest: None };
         of(&ours, Some(10)).compare(of(&theirs, length), one)
     }
 
@@ -239,7 +239,7 @@ mod tests {
             (&[tag, ("last-modified", "Tue, 01 Jan 1980 00:00:00 GMT")], false),
             (&[], false),
         ] {
-            assert_eq!(tells_versions_apart(&fields(pairs)), tells, "{pairs:?}");
+            assert_eq!(distinguishes_versions(&headers(pairs)), tells, "{pairs:?}");
         }
     }
 
@@ -259,7 +259,7 @@ mod tests {
             (&[("etag", "\"a\"")], &[("last-modified", ELEVEN)], true),
             (&[], &[], true),
         ] {
-            assert_eq!(validates(&fields(stored), &fields(named)), valid, "{stored:?} {named:?}");
+            assert_eq!(validates(&headers(stored), &headers(named)), valid, "{stored:?} {named:?}");
         }
     }
 }

@@ -20,19 +20,19 @@ const ASSETS: [(&str, &str, &str); 6] = [
 ];
 
 /// Serves the asset at `path`, with 304 if the client's `ETag` matches. Returns `None` for other paths.
-pub(super) fn answer(path: &str, fields: &HeaderMap) -> Option<Response<Bytes>> {
+pub(super) fn respond(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
     let name = path.split('?').next()?.strip_prefix("/-/assets/")?;
     let (_, kind, content) = ASSETS.into_iter().find(|(known, ..)| *known == name)?;
     let tag = format!("\"{}\"", blake3::hash(content.as_bytes()).to_hex().get(..16)?);
-    let known = fields.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
+    let known = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
     let mut response = match known.is_some_and(|tags| tags.split(',').any(|known| known.trim() == tag)) {
         true => text(StatusCode::NOT_MODIFIED, kind, Bytes::new()),
         false => text(StatusCode::OK, kind, Bytes::from_static(content.as_bytes())),
     };
-    let fields = response.headers_mut();
+    let headers = response.headers_mut();
     // An upgrade can change the assets, so browsers must revalidate them on every use.
-    fields.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    fields.insert(ETAG, HeaderValue::try_from(tag).ok()?);
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    headers.insert(ETAG, HeaderValue::try_from(tag).ok()?);
     Some(response)
 }
 
@@ -42,16 +42,16 @@ mod tests {
 
     #[test]
     fn matching_etag_returns_304() {
-        let mut fields = HeaderMap::new();
-        let first = answer("/-/assets/page.css", &fields).unwrap();
+        let mut headers = HeaderMap::new();
+        let first = respond("/-/assets/page.css", &headers).unwrap();
         assert!(first.status() == StatusCode::OK && first.body().len() > 1000);
         for (tags, status) in [("\"other\"", 200), ("\"other\", TAG", 304)] {
             let tags = tags.replace("TAG", first.headers()[ETAG].to_str().unwrap());
-            fields.insert(IF_NONE_MATCH, HeaderValue::try_from(tags).unwrap());
-            let again = answer("/-/assets/page.css", &fields).unwrap();
+            headers.insert(IF_NONE_MATCH, HeaderValue::try_from(tags).unwrap());
+            let again = respond("/-/assets/page.css", &headers).unwrap();
             assert_eq!((again.status().as_u16(), again.body().is_empty()), (status, status == 304));
         }
-        assert!(answer("/-/assets/../secret", &fields).is_none());
+        assert!(respond("/-/assets/../secret", &headers).is_none());
     }
 
     #[test]

@@ -15,14 +15,14 @@ use http_body::{Body, Frame, SizeHint};
 use super::meter::Meter;
 use crate::fault::{Cause, Fault};
 use crate::fetch::Reader;
-use crate::proxy::{Content, Proxy, Segments, Stored};
-use crate::upstream::AnswerBody;
+use crate::proxy::{Content, Proxy, Segments, StoredContent};
+use crate::upstream::UpstreamBody;
 
 /// Maximum size of one piece. It is large enough to need few calls, and small enough to be fair to other clients.
-const PIECE: u64 = 2 * 1024 * 1024;
+const CHUNK_BYTES: u64 = 2 * 1024 * 1024;
 
 /// A response body for hyper. If it is dropped before its end, the client has disconnected.
-pub(super) struct ReplyBody {
+pub(super) struct ResponseBody {
     source: Source,
     segments: Segments,
     meter: Meter,
@@ -31,15 +31,15 @@ pub(super) struct ReplyBody {
 enum Source {
     Done,
     Text(Bytes),
-    Stored(Stored),
+    Stored(StoredContent),
     Growing(Box<Reader>),
-    Passed(Box<AnswerBody>),
+    Passed(Box<UpstreamBody>),
     Live(BoxStream<'static, Bytes>),
     Waiting(BoxFuture<'static, (Source, Result<Option<Bytes>, Fault>)>),
     Failed(Fault),
 }
 
-impl ReplyBody {
+impl ResponseBody {
     pub(super) fn new(content: Content, meter: Meter) -> Self {
         let (source, segments) = match content {
             Content::Empty => (Source::Done, Segments::default()),
@@ -58,7 +58,7 @@ impl ReplyBody {
     }
 
     /// Returns the next piece of an object or download if it is in memory or in the page cache.
-    fn ready_piece(&mut self, range: Range<u64>) -> Option<Bytes> {
+    fn ready_chunk(&mut self, range: Range<u64>) -> Option<Bytes> {
         // Reuse the request's start time for the first piece, so that short responses read the clock only once.
         let now = || match self.meter.bytes() {
             0 => self.meter.started(),
@@ -81,7 +81,7 @@ impl ReplyBody {
             _ => None,
         };
         if let Some(mapping) = mapping {
-            self.meter.client().outbox.note(mapping);
+            self.meter.client().outbox.register(mapping);
         }
     }
 
@@ -121,7 +121,7 @@ impl ReplyBody {
     }
 
     /// Aborts the response on the next poll. On an error, hyper discards unsent data, which can include the headers.
-    /// Returning `Pending` first makes hyper flush that data.
+    /// Returning `PendingChanges` first makes hyper flush that data.
     fn fail(&mut self, fault: Fault, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
         self.meter.failed(&fault);
         self.source = Source::Failed(fault);
@@ -138,7 +138,7 @@ async fn follow(mut reader: Box<Reader>, range: Range<u64>) -> (Source, Result<O
 /// Continues a response from upstream after the cached object proved unusable, if upstream still has the same version.
 async fn rescue(
     proxy: Proxy,
-    stored: Stored,
+    stored: StoredContent,
     range: Range<u64>,
     fault: Fault,
 ) -> (Source, Result<Option<Bytes>, Fault>) {
@@ -152,7 +152,7 @@ async fn rescue(
     }
 }
 
-impl Body for ReplyBody {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Fault;
 
@@ -208,8 +208,8 @@ impl Body for ReplyBody {
                     if let Some(text) = this.segments.text() {
                         return this.send(text);
                     }
-                    let Some(range) = this.segments.data(PIECE) else { return this.finish() };
-                    match this.ready_piece(range.clone()) {
+                    let Some(range) = this.segments.data(CHUNK_BYTES) else { return this.finish() };
+                    match this.ready_chunk(range.clone()) {
                         Some(bytes) => {
                             this.segments.advance(bytes.len() as u64);
                             return this.send(bytes);

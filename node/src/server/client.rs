@@ -23,34 +23,34 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::coop;
 
-use super::body::ReplyBody;
-use super::crowd::{Crowd, HEAD_PATIENCE};
+use super::body::ResponseBody;
+use super::connection_limit::{ConnectionLimiter, HEAD_TIMEOUT};
 use super::fast_path::{End, FastPath};
-use super::meter::{Meter, What};
+use super::head_timer::HeadTimer;
+use super::meter::{Meter, RequestTarget};
 use super::pages::{self, Operations};
-use super::patience::HeadTimer;
 use super::pipeline::Pipeline;
-use super::redirected::Hosts;
+use super::redirected::ProbedHosts;
 use super::tap::Tap;
 use crate::config;
 use crate::family::client_of;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Clock;
-use crate::os::sendfile::{Outbox, SendfileStream};
+use crate::os::sendfile::{MappingQueue, SendfileStream};
 use crate::os::{net, tasks};
 use crate::proxy::read_ahead::Slots;
-use crate::proxy::{Caller, Content, LineRef, Proxy, Reply};
-use crate::repository::Configured;
+use crate::proxy::{ClientConnection, Content, Proxy, ProxyResponse, RequestLineRef};
+use crate::repository::KnownRepositories;
 use crate::telemetry::{Outcome, Subject, Telemetry};
 
 /// Maximum number of concurrent client connections.
 const CONNECTIONS_MAX: usize = 8192;
 
 /// A connection is closed if the client reads nothing for this long. Mirrors typically allow one to a few minutes.
-const UNREAD_MAX: Duration = Duration::from_secs(600);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long a client that has connected but sent no request can still send one during shutdown.
-const LAST_CHANCE: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// Maximum size of a request's headers, in bytes.
 pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
@@ -62,62 +62,62 @@ pub(super) const HEADERS_MAX: usize = 64;
 pub(super) struct Client {
     pub(super) service: Arc<ClientService>,
     pub(super) address: IpAddr,
-    pub(super) caller: Caller,
+    pub(super) caller: ClientConnection,
     /// The node's address on this connection.
     pub(super) local: Option<SocketAddr>,
     /// The client's original destination, which is another machine if a firewall redirected the connection.
     pub(super) destination: Option<IpAddr>,
     pub(super) permitted: bool,
-    pub(super) outbox: Outbox,
+    pub(super) outbox: MappingQueue,
     is_active: AtomicBool,
 }
 
-type Answered = Result<Response<ReplyBody>, Infallible>;
+type HandlerResult = Result<Response<ResponseBody>, Infallible>;
 
 /// A ready response or a future that produces one. The future is boxed because hyper moves it.
-pub(super) type Answering = Either<future::Ready<Answered>, BoxFuture<'static, Answered>>;
+pub(super) type ResponseFuture = Either<future::Ready<HandlerResult>, BoxFuture<'static, HandlerResult>>;
 
 /// Marks a response as an error from this node, so another server may still be able to handle the request.
 #[derive(Clone)]
-pub(super) struct Failed;
+pub(super) struct NodeFailure;
 
 /// The shared state needed to serve client requests.
 pub struct ClientService {
     pub proxy: Proxy,
-    pub repos: Arc<Configured>,
+    pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
     pub telemetry: Arc<Telemetry>,
     pub operations: Arc<dyn Operations>,
     pub name: String,
     pub clock: Clock,
-    pub hosts: Hosts,
+    pub hosts: ProbedHosts,
     pub read_ahead: Slots,
 }
 
 impl ClientService {
     /// Serves connections until `stop` is set and the responses in progress have finished.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: watch::Receiver<bool>) {
-        self.serve_crowd(Crowd::new(CONNECTIONS_MAX), listener, stop).await;
+        self.accept_connections(ConnectionLimiter::new(CONNECTIONS_MAX), listener, stop).await;
     }
 
-    pub(super) async fn serve_crowd(
+    pub(super) async fn accept_connections(
         self: Arc<Self>,
-        crowd: Crowd,
+        limiter: ConnectionLimiter,
         listener: TcpListener,
         mut stop: watch::Receiver<bool>,
     ) {
-        while let Some(in_line) = crowd.line_up().await {
+        while let Some(in_line) = limiter.join_queue().await {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = stopped(&mut stop) => break,
             };
             match accepted {
                 Ok((stream, peer)) => {
-                    let (service, crowd, stop) = (self.clone(), crowd.clone(), stop.clone());
+                    let (service, limiter, stop) = (self.clone(), limiter.clone(), stop.clone());
                     tasks::spawn("client", async move {
-                        match crowd.enter(in_line).await {
-                            Some(_place) => service.connection(stream, peer, &crowd, stop).await,
-                            None => service.turn_away(stream, &crowd).await,
+                        match limiter.acquire(in_line).await {
+                            Some(_place) => service.connection(stream, peer, &limiter, stop).await,
+                            None => service.reject(stream, &limiter).await,
                         }
                     });
                 }
@@ -129,48 +129,48 @@ impl ClientService {
             }
         }
         drop(listener);
-        crowd.disperse().await;
+        limiter.wait_until_empty().await;
     }
 
-    async fn turn_away(&self, stream: TcpStream, crowd: &Crowd) {
-        let fault = Fault::new(Cause::Limit { detail: crowd.reason().into() });
+    async fn reject(&self, stream: TcpStream, limiter: &ConnectionLimiter) {
+        let fault = Fault::new(Cause::Limit { detail: limiter.reason().into() });
         self.telemetry.failed(self.clock.now(), "new client connections", &fault);
-        crowd.turn_away(stream).await;
+        limiter.reject(stream).await;
     }
 
     async fn connection(
         self: Arc<Self>,
         stream: TcpStream,
         peer: SocketAddr,
-        crowd: &Crowd,
+        limiter: &ConnectionLimiter,
         mut stop: watch::Receiver<bool>,
     ) {
         let _ = stream.set_nodelay(true);
         let socket = SockRef::from(&stream);
-        let _ = socket.set_tcp_user_timeout(Some(UNREAD_MAX));
+        let _ = socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT));
         // Keepalive also detects a tunnel whose client has disappeared.
-        let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(UNREAD_MAX));
-        let (local, destination) = (stream.local_addr().ok(), net::destination(&stream));
+        let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(WRITE_TIMEOUT));
+        let (local, destination) = (stream.local_addr().ok(), net::original_destination(&stream));
         let mut stream = SendfileStream::new(stream);
         let outbox = stream.outbox();
         let address = peer.ip().to_canonical();
         let client = Client::of(self, address, local, destination, outbox);
-        let news = stop.clone();
+        let stop_signal = stop.clone();
         let mut stopped = std::pin::pin!(coop::unconstrained(stopped(&mut stop)));
-        let (mut listening, mut told) = (false, false);
+        let (mut listening, mut is_stopping) = (false, false);
         // Poll the stop signal once to register the waker, and again only when it has changed. Polling it on every
         // wake-up measurably slows memory hits.
         let mut is_to_stop = |cx: &mut Context<'_>| {
-            if !told && (!listening || news.has_changed().unwrap_or(true)) {
+            if !is_stopping && (!listening || stop_signal.has_changed().unwrap_or(true)) {
                 listening = true;
-                told = stopped.as_mut().poll(cx).is_ready();
+                is_stopping = stopped.as_mut().poll(cx).is_ready();
             }
-            told
+            is_stopping
         };
         if client.permitted {
-            let mut fast = FastPath::new(&client, &mut stream, crowd.clone());
+            let mut fast = FastPath::new(&client, &mut stream, limiter.clone());
             let end = future::poll_fn(|cx| match fast.poll(cx) {
-                Poll::Pending if is_to_stop(cx) && fast.is_between_answers() => Poll::Ready(fast.pass_to_hyper()),
+                Poll::Pending if is_to_stop(cx) && fast.is_between_responses() => Poll::Ready(fast.pass_to_hyper()),
                 end => end,
             });
             if end.await == End::Closed {
@@ -179,12 +179,12 @@ impl ClientService {
         }
         let pipeline = Pipeline::new(client.clone());
         let tap = Tap::new(stream, pipeline.clone());
-        let service = service_fn(|request| pipeline.answer(request));
+        let service = service_fn(|request| pipeline.handle(request));
         let connection = http1::Builder::new()
-            .timer(HeadTimer::new(crowd.clone()))
+            .timer(HeadTimer::new(limiter.clone()))
             .title_case_headers(true)
             .half_close(false)
-            .header_read_timeout(HEAD_PATIENCE)
+            .header_read_timeout(HEAD_TIMEOUT)
             .max_buf_size(HEAD_BYTES_MAX)
             .max_headers(HEADERS_MAX)
             .serve_connection(TokioIo::new(tap.clone()), service)
@@ -194,22 +194,22 @@ impl ClientService {
         let ended = future::poll_fn(|cx| {
             if !was_told && is_to_stop(cx) {
                 was_told = true;
-                last_chance = Some(Box::pin(tokio::time::sleep(LAST_CHANCE)));
+                last_chance = Some(Box::pin(tokio::time::sleep(SHUTDOWN_GRACE)));
             }
-            let so_far = connection.as_mut().poll(cx);
-            if so_far.is_pending() && !was_told {
+            let progress = connection.as_mut().poll(cx);
+            if progress.is_pending() && !was_told {
                 if tap.poll_disconnect(cx).is_ready() {
                     return Poll::Ready(Ok(()));
                 }
                 pipeline.start_queued(cx);
             }
-            let Some(chance) = last_chance.as_mut().filter(|_| so_far.is_pending()) else { return so_far };
+            let Some(chance) = last_chance.as_mut().filter(|_| progress.is_pending()) else { return progress };
             if client.is_active.load(Ordering::Relaxed) || chance.as_mut().poll(cx).is_ready() {
                 last_chance = None;
                 connection.as_mut().graceful_shutdown();
                 return connection.as_mut().poll(cx);
             }
-            so_far
+            progress
         })
         .await;
         if let Err(error) = ended {
@@ -224,66 +224,66 @@ impl Client {
         address: IpAddr,
         local: Option<SocketAddr>,
         destination: Option<IpAddr>,
-        outbox: Outbox,
+        outbox: MappingQueue,
     ) -> Arc<Self> {
         let permitted = service.clients.permits(address);
-        let (caller, is_active) = (Caller::connected(address), AtomicBool::new(false));
+        let (caller, is_active) = (ClientConnection::connected(address), AtomicBool::new(false));
         Arc::new(Self { service, address, caller, local, destination, permitted, outbox, is_active })
     }
 
-    /// Records that the client has sent a request, so that shutdown does not wait for `LAST_CHANCE`.
+    /// Records that the client has sent a request, so that shutdown does not wait for `SHUTDOWN_GRACE`.
     pub(super) fn mark_active(&self) {
         self.is_active.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn answer(self: &Arc<Self>, request: Request<Incoming>) -> Answering {
+    pub(super) fn handle(self: &Arc<Self>, request: Request<Incoming>) -> ResponseFuture {
         self.mark_active();
-        if let Some(response) = self.answer_at_once(&request) {
+        if let Some(response) = self.handle_fast_path(&request) {
             return Either::Left(future::ready(Ok(response)));
         }
         let client = self.clone();
-        Either::Right(Box::pin(async move { Ok(client.answer_in_time(request).await) }))
+        Either::Right(Box::pin(async move { Ok(client.handle_async(request).await) }))
     }
 
     /// Serves a hot object synchronously, without allocating a future.
-    pub(super) fn answer_at_once(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Response<ReplyBody>> {
-        let line = LineRef::of(request.method(), request.uri(), request.headers()).filter(|_| self.permitted)?;
+    pub(super) fn handle_fast_path(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Response<ResponseBody>> {
+        let line = RequestLineRef::of(request.method(), request.uri(), request.headers()).filter(|_| self.permitted)?;
         let now = self.service.clock.now();
-        let found = self.service.proxy.at_once(line, now)?;
+        let found = self.service.proxy.fast_path_hit(line, now)?;
         self.service.proxy.takes(&found, now);
         let mut meter = Meter::start(self, now, request.method(), |name| request.headers().get(name).cloned());
-        meter.short_cut(&found);
-        Some(respond(found.reply(), meter, names_keep_alive(request.headers())))
+        meter.record_fast_path(&found);
+        Some(respond(found.response(), meter, requests_keep_alive(request.headers())))
     }
 
-    async fn answer_in_time(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ReplyBody> {
+    async fn handle_async(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ResponseBody> {
         let user = take_user(request.uri()).filter(|_| request.method() != Method::CONNECT);
         if let Some((uri, authorization)) = user {
             *request.uri_mut() = uri;
             request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
         }
-        let (meter, names_keep_alive) = (self.meter(&request), names_keep_alive(request.headers()));
+        let (meter, names_keep_alive) = (self.meter(&request), requests_keep_alive(request.headers()));
         let (reply, meter) = self.reply(request.map(Some), meter).await;
         respond(reply, meter, names_keep_alive)
     }
 
     pub(super) fn meter<B>(self: &Arc<Self>, request: &Request<B>) -> Meter {
-        let field = |name| request.headers().get(name).cloned();
-        let mut meter = Meter::start(self, self.service.clock.now(), request.method(), field);
+        let header = |name| request.headers().get(name).cloned();
+        let mut meter = Meter::start(self, self.service.clock.now(), request.method(), header);
         // Log even targets that cannot be parsed, because administrators search the access log for mistyped URLs.
-        meter.names(What::Text(request.uri().to_string()), Subject::Other);
+        meter.set_target(RequestTarget::Text(request.uri().to_string()), Subject::Other);
         meter
     }
 
     /// Handles a request. A request that is read ahead has no body.
-    pub(super) async fn reply(&self, request: Request<Option<Incoming>>, mut meter: Meter) -> (Reply, Meter) {
+    pub(super) async fn reply(&self, request: Request<Option<Incoming>>, mut meter: Meter) -> (ProxyResponse, Meter) {
         let head_only = request.method() == Method::HEAD;
         let is_connect = request.method() == Method::CONNECT;
         let service = &self.service;
         let mut reply = match self.permitted {
             true => service.route(request, self, &mut meter).await.unwrap_or_else(|fault| {
-                service.telemetry.failed(service.clock.now(), meter.what(), &fault);
-                Reply::fault(&fault, "this request", &service.name)
+                service.telemetry.failed(service.clock.now(), meter.target(), &fault);
+                ProxyResponse::fault(&fault, "this request", &service.name)
             }),
             false => service.denied(self.address, request.uri().path()),
         };
@@ -292,7 +292,7 @@ impl Client {
         }
         if is_connect && !reply.status.is_success() {
             // Close the connection so that data meant for the tunnel is not parsed as further requests.
-            reply.fields.insert(CONNECTION, HeaderValue::from_static("close"));
+            reply.headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         (reply, meter)
     }
@@ -309,32 +309,32 @@ fn take_user(uri: &Uri) -> Option<(Uri, HeaderValue)> {
     Some((Uri::from_parts(parts).ok()?, HeaderValue::try_from(format!("Basic {credentials}")).ok()?))
 }
 
-pub(super) fn respond(reply: Reply, mut meter: Meter, names_keep_alive: bool) -> Response<ReplyBody> {
-    meter.answered(&reply);
-    let mut response = Response::new(ReplyBody::new(reply.content, meter));
+pub(super) fn respond(reply: ProxyResponse, mut meter: Meter, names_keep_alive: bool) -> Response<ResponseBody> {
+    meter.record_response(&reply);
+    let mut response = Response::new(ResponseBody::new(reply.content, meter));
     if reply.outcome == Outcome::Tunnel {
         // With any other reason phrase, librepo treats these headers as the file's own and rejects a following
         // redirect.
         response.extensions_mut().insert(ReasonPhrase::from_static(b"Connection established"));
     }
     if matches!(reply.outcome, Outcome::Error | Outcome::Denied) {
-        response.extensions_mut().insert(Failed);
+        response.extensions_mut().insert(NodeFailure);
     }
     *response.status_mut() = reply.status;
-    *response.headers_mut() = reply.fields;
+    *response.headers_mut() = reply.headers;
     if names_keep_alive {
         response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("keep-alive"));
     }
     response
 }
 
-pub(super) fn names_keep_alive(fields: &HeaderMap) -> bool {
-    needs_keep_alive_field(|name| fields.get(name).map(HeaderValue::as_bytes))
+pub(super) fn requests_keep_alive(headers: &HeaderMap) -> bool {
+    needs_keep_alive_header(|name| headers.get(name).map(HeaderValue::as_bytes))
 }
 
 /// Returns whether the client needs an explicit `Connection: keep-alive`. Other clients are spared the extra header.
-pub(super) fn needs_keep_alive_field<'a>(field: impl Fn(HeaderName) -> Option<&'a [u8]>) -> bool {
-    field(USER_AGENT).and_then(client_of).is_some_and(|client| client.needs_keep_alive) && field(CONNECTION).is_none()
+pub(super) fn needs_keep_alive_header<'a>(header: impl Fn(HeaderName) -> Option<&'a [u8]>) -> bool {
+    header(USER_AGENT).and_then(client_of).is_some_and(|client| client.needs_keep_alive) && header(CONNECTION).is_none()
 }
 
 async fn stopped(stop: &mut watch::Receiver<bool>) {
@@ -349,9 +349,9 @@ mod tests {
     #[test]
     fn url_credentials_become_authorization_header() {
         let taken = |uri: &'static str| take_user(&Uri::from_static(uri));
-        let (uri, field) = taken("http://lab:s3%40ret@example.org:81/a?b").unwrap();
+        let (uri, header) = taken("http://lab:s3%40ret@example.org:81/a?b").unwrap();
         assert_eq!(
-            (uri.to_string().as_str(), field.to_str().unwrap()),
+            (uri.to_string().as_str(), header.to_str().unwrap()),
             ("http://example.org:81/a?b", "Basic bGFiOnMzQHJldA==")
         );
         assert_eq!(taken("http://lab@example.org/").unwrap().1, "Basic bGFiOg==");

@@ -18,12 +18,12 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
 /// Broadcasts events to the listeners of a node.
 #[derive(Debug)]
 pub struct Events {
-    seats: Arc<Semaphore>,
-    latest: watch::Sender<News>,
+    slots: Arc<Semaphore>,
+    latest: watch::Sender<Update>,
 }
 
 #[derive(Debug, Clone)]
-enum News {
+enum Update {
     None,
     Event(Bytes),
     Over,
@@ -32,27 +32,27 @@ enum News {
 /// The state of one event stream.
 struct Listener {
     first: Option<Bytes>,
-    news: watch::Receiver<News>,
-    _seat: OwnedSemaphorePermit,
+    updates: watch::Receiver<Update>,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl Default for Events {
     fn default() -> Self {
-        Self { seats: Arc::new(Semaphore::new(LISTENERS_MAX)), latest: watch::Sender::new(News::None) }
+        Self { slots: Arc::new(Semaphore::new(LISTENERS_MAX)), latest: watch::Sender::new(Update::None) }
     }
 }
 
 impl Events {
     /// Sends an event to all listeners. `json` is not called if there are none.
-    pub fn tell(&self, json: impl FnOnce() -> String) {
+    pub fn broadcast(&self, json: impl FnOnce() -> String) {
         if self.listeners() > 0 {
-            self.latest.send_replace(News::Event(event(&json())));
+            self.latest.send_replace(Update::Event(event(&json())));
         }
     }
 
     /// Ends all event streams and rejects new listeners.
     pub fn close(&self) {
-        self.latest.send_replace(News::Over);
+        self.latest.send_replace(Update::Over);
     }
 
     /// Returns the number of listeners.
@@ -62,12 +62,12 @@ impl Events {
 
     /// Returns an event stream that starts with `json`. Returns `None` at the listener limit or after `close`.
     pub(super) fn listen(&self, json: impl FnOnce() -> String) -> Option<BoxStream<'static, Bytes>> {
-        let seat = self.seats.clone().try_acquire_owned().ok()?;
-        let news = self.latest.subscribe();
-        if matches!(*news.borrow(), News::Over) {
+        let seat = self.slots.clone().try_acquire_owned().ok()?;
+        let updates = self.latest.subscribe();
+        if matches!(*updates.borrow(), Update::Over) {
             return None;
         }
-        let listener = Listener { first: Some(event(&json())), news, _seat: seat };
+        let listener = Listener { first: Some(event(&json())), updates, _slot: seat };
         Some(stream::unfold(listener, next).boxed())
     }
 }
@@ -76,12 +76,12 @@ async fn next(mut listener: Listener) -> Option<(Bytes, Listener)> {
     if let Some(first) = listener.first.take() {
         return Some((first, listener));
     }
-    let text = match tokio::time::timeout(HEARTBEAT, listener.news.changed()).await {
+    let text = match tokio::time::timeout(HEARTBEAT, listener.updates.changed()).await {
         Err(_) => Bytes::from_static(b":\n\n"),
         Ok(Err(_)) => return None,
-        Ok(Ok(())) => match &*listener.news.borrow_and_update() {
-            News::Event(event) => event.clone(),
-            News::None | News::Over => return None,
+        Ok(Ok(())) => match &*listener.updates.borrow_and_update() {
+            Update::Event(event) => event.clone(),
+            Update::None | Update::Over => return None,
         },
     };
     Some((text, listener))
@@ -99,11 +99,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn listener_receives_state_latest_event_heartbeat_and_end() {
         let events = Events::default();
-        events.tell(|| unreachable!("nobody listens"));
+        events.broadcast(|| unreachable!("nobody listens"));
         let mut listener = events.listen(|| "1".into()).unwrap();
         assert_eq!(listener.next().await.unwrap(), "data: 1\n\n");
-        events.tell(|| "2".into());
-        events.tell(|| "3".into());
+        events.broadcast(|| "2".into());
+        events.broadcast(|| "3".into());
         assert_eq!(listener.next().await.unwrap(), "data: 3\n\n", "the second is old news");
         let asked = tokio::time::Instant::now();
         assert_eq!(listener.next().await.unwrap(), ":\n\n");

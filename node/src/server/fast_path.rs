@@ -1,6 +1,6 @@
 //! Serves simple requests for hot objects without going through hyper.
 //!
-//! A response needs only a lookup of the request line (`proxy/shortcut.rs`) and two writes: the pre-rendered headers,
+//! A response needs only a lookup of the request line (`proxy/fast_path.rs`) and two writes: the pre-rendered headers,
 //! and the object with `sendfile`. An idle connection holds no buffer.
 //!
 //! Any other request ends the fast path. hyper then takes over the connection permanently, with all unhandled bytes
@@ -21,19 +21,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep};
 
-use super::client::{Client, needs_keep_alive_field};
-use super::crowd::{CROWDED_PATIENCE, Crowd};
+use super::client::{Client, needs_keep_alive_header};
+use super::connection_limit::{ConnectionLimiter, HEAD_TIMEOUT_WHEN_FULL};
 use super::meter::Meter;
 use crate::os::clock::{HttpDate, Timestamp};
 use crate::os::sendfile::SendfileStream;
-use crate::proxy::{AtOnce, LineRef};
-use crate::store::{Blob, Ready};
+use crate::proxy::{FastPathHit, RequestLineRef};
+use crate::store::{Blob, ReadyBytes};
 
 /// Size of the read buffer. Requests with longer headers go to hyper.
 const INPUT_MAX: usize = 4096;
 
 /// Maximum number of request headers on the fast path. Package managers send only a few.
-const FIELDS_MAX: usize = 16;
+const HEADERS_MAX: usize = 16;
 
 /// Maximum object size on the fast path. hyper sends larger objects in pieces, so that other connections can run in
 /// between.
@@ -45,9 +45,9 @@ pub(super) struct FastPath<'a> {
     stream: &'a mut SendfileStream,
     /// Input that has not been handled yet: an incomplete request, or requests pipelined after the current one.
     unread: Vec<u8>,
-    sending: Option<Sending>,
+    sending: Option<PendingResponse>,
     date: HttpDate,
-    patience: IdleTimer,
+    timeout: IdleTimer,
 }
 
 /// The reason why the fast path ended.
@@ -60,7 +60,7 @@ pub(super) enum End {
 }
 
 /// A response that could not be written to the socket in one call.
-struct Sending {
+struct PendingResponse {
     head: Bytes,
     body: Bytes,
     meter: Meter,
@@ -70,7 +70,7 @@ struct Sending {
 
 /// The idle timeout of a connection.
 struct IdleTimer {
-    crowd: Crowd,
+    limiter: ConnectionLimiter,
     idle_since: Timestamp,
     /// Rearmed only when it fires early, because rearming it for every request measurably slows responses.
     timer: Pin<Box<Sleep>>,
@@ -78,37 +78,37 @@ struct IdleTimer {
 }
 
 /// The result of a request.
-enum Answered {
+enum RequestOutcome {
     Sent,
-    Waits,
-    IsHypers,
+    Pending,
+    NeedsHyper,
     Failed,
 }
 
 impl<'a> FastPath<'a> {
-    pub(super) fn new(client: &'a Arc<Client>, stream: &'a mut SendfileStream, crowd: Crowd) -> Self {
-        let timer = Box::pin(tokio::time::sleep(CROWDED_PATIENCE));
-        let patience = IdleTimer { crowd, idle_since: client.service.clock.now(), timer, is_armed: false };
-        Self { client, stream, unread: Vec::new(), sending: None, date: HttpDate::default(), patience }
+    pub(super) fn new(client: &'a Arc<Client>, stream: &'a mut SendfileStream, limiter: ConnectionLimiter) -> Self {
+        let timer = Box::pin(tokio::time::sleep(HEAD_TIMEOUT_WHEN_FULL));
+        let timeout = IdleTimer { limiter, idle_since: client.service.clock.now(), timer, is_armed: false };
+        Self { client, stream, unread: Vec::new(), sending: None, date: HttpDate::default(), timeout }
     }
 
     /// Returns whether no response is partly sent.
-    pub(super) fn is_between_answers(&self) -> bool {
+    pub(super) fn is_between_responses(&self) -> bool {
         self.sending.is_none()
     }
 
     /// Hands the connection to hyper, together with the unhandled input.
     pub(super) fn pass_to_hyper(&mut self) -> End {
-        self.stream.give_back(std::mem::take(&mut self.unread));
+        self.stream.unread(std::mem::take(&mut self.unread));
         End::PassedToHyper
     }
 
-    /// Serves requests. Returns `Ready` when the fast path ends.
+    /// Serves requests. Returns `ReadyBytes` when the fast path ends.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         let end = self.serve(cx);
         if end.is_pending() && self.sending.is_none() {
             let clock = &self.client.service.clock;
-            return self.patience.poll(cx, || clock.now()).map(|()| End::Closed);
+            return self.timeout.poll(cx, || clock.now()).map(|()| End::Closed);
         }
         end
     }
@@ -116,7 +116,7 @@ impl<'a> FastPath<'a> {
     fn serve(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         if let Some(sending) = &mut self.sending {
             let sent = ready!(sending.poll(cx, self.stream));
-            self.patience.idle_since = self.client.service.clock.now();
+            self.timeout.idle_since = self.client.service.clock.now();
             self.sending = None;
             if sent.is_err() {
                 return Poll::Ready(End::Closed);
@@ -128,16 +128,16 @@ impl<'a> FastPath<'a> {
         self.unread.clear();
         let mut answered = 0;
         loop {
-            let mut fields = [MaybeUninit::uninit(); FIELDS_MAX];
-            match Plain::read(&input.filled()[answered..], &mut fields) {
-                Some(Status::Complete((plain, len))) => match self.answer(cx, &plain) {
-                    Answered::Sent => answered += len,
-                    Answered::Waits => {
+            let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
+            match PlainRequest::read(&input.filled()[answered..], &mut headers) {
+                Some(Status::Complete((plain, len))) => match self.respond(cx, &plain) {
+                    RequestOutcome::Sent => answered += len,
+                    RequestOutcome::Pending => {
                         self.unread.extend_from_slice(&input.filled()[answered + len..]);
                         return Poll::Pending;
                     }
-                    Answered::IsHypers => break,
-                    Answered::Failed => return Poll::Ready(End::Closed),
+                    RequestOutcome::NeedsHyper => break,
+                    RequestOutcome::Failed => return Poll::Ready(End::Closed),
                 },
                 Some(Status::Partial) => {
                     let len = input.filled().len();
@@ -163,59 +163,59 @@ impl<'a> FastPath<'a> {
         Poll::Ready(self.pass_to_hyper())
     }
 
-    fn answer(&mut self, cx: &mut Context<'_>, plain: &Plain<'_, '_>) -> Answered {
+    fn respond(&mut self, cx: &mut Context<'_>, plain: &PlainRequest<'_, '_>) -> RequestOutcome {
         let service = &self.client.service;
         let now = service.clock.now();
-        let Some(found) = service.proxy.at_once(plain.line, now) else { return Answered::IsHypers };
+        let Some(found) = service.proxy.fast_path_hit(plain.line, now) else { return RequestOutcome::NeedsHyper };
         let (blob, len) = (&found.hot.blob, found.hot.entry.size);
         let Some(ready) = Some(0..len).filter(|_| len <= OBJECT_MAX).and_then(|all| blob.ready_in(&all, now)) else {
-            return Answered::IsHypers;
+            return RequestOutcome::NeedsHyper;
         };
         service.proxy.takes(&found, now);
         self.client.mark_active();
-        self.patience.idle_since = now;
-        let mut meter = Meter::start(self.client, now, &Method::GET, |name| plain.field(&name));
-        meter.short_cut(&found);
+        self.timeout.idle_since = now;
+        let mut meter = Meter::start(self.client, now, &Method::GET, |name| plain.header(&name));
+        meter.record_fast_path(&found);
         meter.sent(len);
 
-        let always = found.shortcut.text(|fields| fixed_head(fields, len));
+        let always = found.fast_path_entry.text(|headers| fixed_head(headers, len));
         let mut now_only = [0; 160];
         let now_only = self.variable_head(&mut now_only, &found, plain, now);
         let head = [IoSlice::new(always), IoSlice::new(now_only)];
         let sent = match ready {
-            Ready::File(mapping) => self.stream.poll_write_mapped(cx, &head, mapping, 0, len as usize),
-            Ready::Memory(bytes) => {
+            ReadyBytes::File(mapping) => self.stream.poll_write_mapped(cx, &head, mapping, 0, len as usize),
+            ReadyBytes::Memory(bytes) => {
                 let [always, now_only] = head;
                 Pin::new(&mut *self.stream).poll_write_vectored(cx, &[always, now_only, IoSlice::new(bytes)])
             }
         };
         let sent = match sent {
             Poll::Ready(Ok(sent)) => sent,
-            Poll::Ready(Err(_)) => return Answered::Failed,
+            Poll::Ready(Err(_)) => return RequestOutcome::Failed,
             Poll::Pending => 0,
         };
         let head_len = always.len() + now_only.len();
         if sent == head_len + len as usize {
             meter.complete();
-            return Answered::Sent;
+            return RequestOutcome::Sent;
         }
         let mut head = Bytes::from([always, now_only].concat());
         let mut body = match ready {
-            Ready::File(mapping) => {
-                self.client.outbox.note(mapping);
+            ReadyBytes::File(mapping) => {
+                self.client.outbox.register(mapping);
                 mapping.bytes(0..len)
             }
-            Ready::Memory(bytes) => bytes.clone(),
+            ReadyBytes::Memory(bytes) => bytes.clone(),
         };
         head.advance(sent.min(head_len));
         body.advance(sent.saturating_sub(head_len));
-        let mut sending = Sending { head, body, meter, _blob: blob.clone() };
+        let mut sending = PendingResponse { head, body, meter, _blob: blob.clone() };
         match sending.poll(cx, self.stream) {
-            Poll::Ready(Ok(())) => Answered::Sent,
-            Poll::Ready(Err(_)) => Answered::Failed,
+            Poll::Ready(Ok(())) => RequestOutcome::Sent,
+            Poll::Ready(Err(_)) => RequestOutcome::Failed,
             Poll::Pending => {
                 self.sending = Some(sending);
-                Answered::Waits
+                RequestOutcome::Pending
             }
         }
     }
@@ -224,16 +224,16 @@ impl<'a> FastPath<'a> {
     fn variable_head<'b>(
         &mut self,
         into: &'b mut [u8],
-        found: &AtOnce,
-        plain: &Plain<'_, '_>,
+        found: &FastPathHit,
+        plain: &PlainRequest<'_, '_>,
         now: Timestamp,
     ) -> &'b [u8] {
         let len = into.len();
         let mut rest = &mut *into;
-        let told = if plain.needs_keep_alive_field { "Connection: keep-alive\r\n" } else { "" };
-        let written = match found.shortcut.is_dated {
-            true => write!(rest, "Age: {}\r\n{told}\r\n", found.age),
-            false => write!(rest, "Age: {}\r\nDate: {}\r\n{told}\r\n", found.age, self.date.text(now)),
+        let keep_alive_line = if plain.needs_keep_alive_header { "Connection: keep-alive\r\n" } else { "" };
+        let written = match found.fast_path_entry.is_dated {
+            true => write!(rest, "Age: {}\r\n{keep_alive_line}\r\n", found.age),
+            false => write!(rest, "Age: {}\r\nDate: {}\r\n{keep_alive_line}\r\n", found.age, self.date.text(now)),
         };
         debug_assert!(written.is_ok(), "it is long enough for all of them");
         let len = len - rest.len();
@@ -241,7 +241,7 @@ impl<'a> FastPath<'a> {
     }
 }
 
-impl Sending {
+impl PendingResponse {
     fn poll(&mut self, cx: &mut Context<'_>, stream: &mut SendfileStream) -> Poll<io::Result<()>> {
         while self.head.has_remaining() || self.body.has_remaining() {
             let rest = [IoSlice::new(&self.head), IoSlice::new(&self.body)];
@@ -262,10 +262,10 @@ impl IdleTimer {
     fn poll(&mut self, cx: &mut Context<'_>, now: impl Fn() -> Timestamp) -> Poll<()> {
         while !self.is_armed || self.timer.is_elapsed() {
             let waited = now().since(self.idle_since);
-            let Some(rest) = self.crowd.patience().checked_sub(waited).filter(|rest| !rest.is_zero()) else {
+            let Some(rest) = self.limiter.idle_timeout().checked_sub(waited).filter(|rest| !rest.is_zero()) else {
                 return Poll::Ready(());
             };
-            self.timer.as_mut().reset(Instant::now() + rest.min(CROWDED_PATIENCE));
+            self.timer.as_mut().reset(Instant::now() + rest.min(HEAD_TIMEOUT_WHEN_FULL));
             // Bypass the cooperative budget, so that the timer always registers this task's waker.
             let mut timer = coop::unconstrained(self.timer.as_mut());
             self.is_armed = Pin::new(&mut timer).poll(cx).is_pending();
@@ -275,13 +275,13 @@ impl IdleTimer {
 }
 
 /// A request that is simple enough for the fast path.
-struct Plain<'h, 'b> {
-    line: LineRef<'b>,
-    fields: &'h [Header<'b>],
-    needs_keep_alive_field: bool,
+struct PlainRequest<'h, 'b> {
+    line: RequestLineRef<'b>,
+    headers: &'h [Header<'b>],
+    needs_keep_alive_header: bool,
 }
 
-impl<'h, 'b> Plain<'h, 'b> {
+impl<'h, 'b> PlainRequest<'h, 'b> {
     /// Parses a request and returns it with its length. Returns `None` for a complex or invalid request, which hyper
     /// must handle.
     fn read(input: &'b [u8], space: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
@@ -290,26 +290,26 @@ impl<'h, 'b> Plain<'h, 'b> {
             Status::Complete(len) => len,
             Status::Partial => return Some(Status::Partial),
         };
-        let (method, target, fields) = (request.method?, request.path?, &*request.headers);
-        let line = LineRef::read(method, target, fields.iter().map(|field| (field.name, field.value)))?;
-        let needs_keep_alive_field = needs_keep_alive_field(|name| find(fields, name.as_str()));
-        let plain = Self { line, fields, needs_keep_alive_field };
+        let (method, target, headers) = (request.method?, request.path?, &*request.headers);
+        let line = RequestLineRef::read(method, target, headers.iter().map(|header| (header.name, header.value)))?;
+        let needs_keep_alive_field = needs_keep_alive_header(|name| find(headers, name.as_str()));
+        let plain = Self { line, headers, needs_keep_alive_header: needs_keep_alive_field };
         (request.version == Some(1)).then_some(Status::Complete((plain, len)))
     }
 
-    fn field(&self, name: &HeaderName) -> Option<HeaderValue> {
-        HeaderValue::from_bytes(find(self.fields, name.as_str())?).ok()
+    fn header(&self, name: &HeaderName) -> Option<HeaderValue> {
+        HeaderValue::from_bytes(find(self.headers, name.as_str())?).ok()
     }
 }
 
-fn find<'b>(fields: &[Header<'b>], name: &str) -> Option<&'b [u8]> {
-    fields.iter().find(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
+fn find<'b>(headers: &[Header<'b>], name: &str) -> Option<&'b [u8]> {
+    headers.iter().find(|header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value)
 }
 
 /// Renders the status line and the constant headers exactly as hyper would.
-fn fixed_head(fields: &HeaderMap, length: u64) -> Box<[u8]> {
+fn fixed_head(headers: &HeaderMap, length: u64) -> Box<[u8]> {
     let mut text = b"HTTP/1.1 200 OK\r\n".to_vec();
-    for (name, value) in fields.iter().filter(|(name, _)| *name != CONTENT_LENGTH) {
+    for (name, value) in headers.iter().filter(|(name, _)| *name != CONTENT_LENGTH) {
         let mut starts = true;
         text.extend(name.as_str().bytes().map(|byte| {
             let byte = if starts { byte.to_ascii_uppercase() } else { byte };

@@ -9,7 +9,7 @@ use super::client::Client;
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::proxy::{AtOnce, Reply, Shortcut};
+use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
 use crate::telemetry::{Origin, Outcome, Record, Subject};
 
 /// Tracks one request, and records it when dropped.
@@ -17,7 +17,7 @@ pub(super) struct Meter {
     client: Arc<Client>,
     started: Timestamp,
     method: Method,
-    what: What,
+    target: RequestTarget,
     subject: Subject,
     status: StatusCode,
     outcome: Outcome,
@@ -25,21 +25,21 @@ pub(super) struct Meter {
     fault: Option<&'static str>,
     ended: bool,
     is_suspended: bool,
-    line: Option<Box<ForLine>>,
+    line: Option<Box<AccessLogDetails>>,
 }
 
 /// The subject of a request.
 #[derive(Debug)]
-pub(super) enum What {
+pub(super) enum RequestTarget {
     Url(Url),
     /// The URL is taken from a fast path entry, which avoids copying it.
-    Known(Arc<Shortcut>),
+    Known(Arc<FastPathEntry>),
     Text(String),
 }
 
 /// Details that are collected only if the access log is enabled.
 #[derive(Debug, Default)]
-struct ForLine {
+struct AccessLogDetails {
     user_agent: Option<HeaderValue>,
     referer: Option<HeaderValue>,
     content_type: Option<HeaderValue>,
@@ -47,21 +47,25 @@ struct ForLine {
 }
 
 impl Meter {
-    /// Starts tracking a request. `field` looks up a request header.
+    /// Starts tracking a request. `header` looks up a request header.
     pub(super) fn start(
         client: &Arc<Client>,
         started: Timestamp,
         method: &Method,
-        field: impl Fn(HeaderName) -> Option<HeaderValue>,
+        header: impl Fn(HeaderName) -> Option<HeaderValue>,
     ) -> Self {
         let line = client.service.telemetry.access_log().map(|_| {
-            Box::new(ForLine { user_agent: field(USER_AGENT), referer: field(REFERER), ..ForLine::default() })
+            Box::new(AccessLogDetails {
+                user_agent: header(USER_AGENT),
+                referer: header(REFERER),
+                ..AccessLogDetails::default()
+            })
         });
         Self {
             client: client.clone(),
             started,
             method: method.clone(),
-            what: What::Text(String::new()),
+            target: RequestTarget::Text(String::new()),
             subject: Subject::Other,
             status: StatusCode::OK,
             outcome: Outcome::Error,
@@ -83,28 +87,28 @@ impl Meter {
         (self.is_suspended, self.started) = (false, started);
     }
 
-    pub(super) fn names(&mut self, what: What, subject: Subject) {
-        self.what = what;
+    pub(super) fn set_target(&mut self, what: RequestTarget, subject: Subject) {
+        self.target = what;
         self.subject = subject;
     }
 
-    pub(super) fn answered(&mut self, reply: &Reply) {
+    pub(super) fn record_response(&mut self, reply: &ProxyResponse) {
         self.status = reply.status;
         // Clients probe for files that may not exist. No cache could hold those, so they do not count as misses.
         let is_absent = matches!(reply.status, StatusCode::NOT_FOUND | StatusCode::GONE);
         self.outcome = if is_absent && reply.outcome == Outcome::Miss { Outcome::Pass } else { reply.outcome };
         if let Some(line) = &mut self.line {
-            line.content_type = reply.fields.get(CONTENT_TYPE).cloned();
+            line.content_type = reply.headers.get(CONTENT_TYPE).cloned();
             line.from.clone_from(&reply.from);
         }
     }
 
     /// Records that the request is served from a fast path entry.
-    pub(super) fn short_cut(&mut self, found: &AtOnce) {
-        self.names(What::Known(found.shortcut.clone()), found.shortcut.class.into());
-        self.outcome = found.shortcut.outcome;
+    pub(super) fn record_fast_path(&mut self, found: &FastPathHit) {
+        self.set_target(RequestTarget::Known(found.fast_path_entry.clone()), found.fast_path_entry.class.into());
+        self.outcome = found.fast_path_entry.outcome;
         if let Some(line) = &mut self.line {
-            line.content_type = found.hot.entry.head.fields.get(CONTENT_TYPE).cloned();
+            line.content_type = found.hot.entry.head.headers.get(CONTENT_TYPE).cloned();
         }
     }
 
@@ -120,8 +124,8 @@ impl Meter {
     }
 
     /// Returns the subject of the request, as far as it is known.
-    pub(super) fn what(&self) -> &str {
-        self.what.as_str()
+    pub(super) fn target(&self) -> &str {
+        self.target.as_str()
     }
 
     /// Returns the client that receives the response.
@@ -145,9 +149,9 @@ impl Meter {
     }
 
     pub(super) fn failed(&mut self, fault: &Fault) {
-        tracing::debug!(what = self.what.as_str(), %fault, "a response was interrupted");
+        tracing::debug!(what = self.target.as_str(), %fault, "a response was interrupted");
         let service = &self.client.service;
-        service.telemetry.note(service.clock.now(), self.what.as_str(), fault);
+        service.telemetry.record_failure(service.clock.now(), self.target.as_str(), fault);
         self.fault = Some(fault.label());
         self.ended = true;
     }
@@ -159,9 +163,9 @@ impl Drop for Meter {
             return;
         }
         let service = &self.client.service;
-        service.telemetry.ended(self.outcome, self.subject, !self.ended, self.fault);
+        service.telemetry.count_request(self.outcome, self.subject, !self.ended, self.fault);
         if !matches!(self.outcome, Outcome::Own | Outcome::Denied) {
-            service.telemetry.served(self.started, self.client.address, self.what.server(), self.outcome, self.bytes);
+            service.telemetry.served(self.started, self.client.address, self.target.server(), self.outcome, self.bytes);
         }
         let (Some(line), Some(log)) = (&self.line, service.telemetry.access_log()) else { return };
         log.write(&Record {
@@ -169,7 +173,7 @@ impl Drop for Meter {
             elapsed: service.clock.now().since(self.started),
             client: self.client.address,
             method: self.method.as_str(),
-            url: self.what.as_str(),
+            url: self.target.as_str(),
             status: self.status.as_u16(),
             bytes: self.bytes,
             outcome: self.outcome,
@@ -184,15 +188,15 @@ impl Drop for Meter {
     }
 }
 
-fn text(field: Option<&HeaderValue>) -> Option<&str> {
-    field?.to_str().ok()
+fn text(header: Option<&HeaderValue>) -> Option<&str> {
+    header?.to_str().ok()
 }
 
-impl What {
+impl RequestTarget {
     fn server(&self) -> Option<&str> {
         match self {
             Self::Url(url) => Some(url.host()),
-            Self::Known(shortcut) => Some(shortcut.url.host()),
+            Self::Known(entry) => Some(entry.url.host()),
             Self::Text(_) => None,
         }
     }
@@ -200,7 +204,7 @@ impl What {
     fn as_str(&self) -> &str {
         match self {
             Self::Url(url) => url.as_str(),
-            Self::Known(shortcut) => shortcut.url.as_str(),
+            Self::Known(entry) => entry.url.as_str(),
             Self::Text(text) => text,
         }
     }

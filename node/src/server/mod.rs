@@ -2,20 +2,20 @@
 //! modules.
 
 mod assets;
+pub mod binary;
 mod body;
 pub mod client;
-mod crowd;
+mod connection_limit;
 pub mod events;
 mod fast_path;
 pub mod front;
+mod head_timer;
 mod lists;
 mod meter;
 pub mod page;
 pub mod pages;
-mod patience;
 pub mod peer;
 mod pipeline;
-pub mod program;
 pub mod redirected;
 mod routes;
 pub mod setup;

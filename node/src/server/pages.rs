@@ -12,16 +12,18 @@ use http::header::{
 use http::{HeaderValue, Method, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
+use super::binary;
 use super::events::Events;
 use super::page::{self, View};
-use super::program;
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::repository::Repository;
 use crate::repository::metalink::Version;
-use crate::telemetry::history::{Series, Span, Sums};
-use crate::telemetry::status::{Drain, Health, Import, Lookup, Prefetch, Purged, Status, Verify, Why};
+use crate::telemetry::history::{Series, Span, TrafficTotals};
+use crate::telemetry::status::{
+    DrainProgress, Explanation, Health, ImportProgress, Lookup, Prefetch, PurgeSummary, Status, VerifyProgress,
+};
 
 /// The node operations that the web UI and the API use.
 pub trait Operations: Send + Sync {
@@ -30,61 +32,61 @@ pub trait Operations: Send + Sync {
     fn metrics(&self) -> String;
     fn now(&self) -> Timestamp;
     /// Refreshes the status of the other nodes. Takes at most a fraction of a second.
-    fn look(&self) -> BoxFuture<'_, ()>;
+    fn refresh_site_reports(&self) -> BoxFuture<'_, ()>;
     /// Returns the site's traffic rates over a time span that ends now.
     fn series(&self, span: Span) -> BoxFuture<'_, Series>;
     /// Returns the most recent traffic rates in the one-hour series.
     fn recent(&self) -> Series;
     /// Returns the site's traffic per hour, newest first.
-    fn hours(&self) -> Vec<(Timestamp, Sums)>;
+    fn hours(&self) -> Vec<(Timestamp, TrafficTotals)>;
     /// Returns the event broadcaster for the web UI.
     fn events(&self) -> &Events;
     /// Returns the client addresses of the nodes that are up, least loaded first. `None` stands for this node. `client`
     /// identifies the client and varies the order of similarly loaded nodes.
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>>;
     /// Like `nodes`, but the order is stable while the site is unchanged, and spreads clients evenly over the nodes.
-    fn nodes_for_new(&self, client: u64) -> Vec<Option<SocketAddr>>;
+    fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>>;
     /// Returns whether this node can reach the URL's host.
     fn reaches<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool>;
     /// Returns the repository for the mirror list at this URL, loading its mirrors if possible.
-    fn follow<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>>;
+    fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>>;
     /// Refreshes a repository's mirror list, waiting only briefly.
-    fn freshen<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()>;
+    fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()>;
     /// Returns the version of a file that clients currently receive, if it can be determined quickly.
     fn version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<Version>>;
     /// Reports a client's request for top-level metadata to the mirror list server, as dnf's own list request would.
-    fn count(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>);
+    fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>);
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>>;
     /// Finds the files that match a package name, file name or URL, and reports how they were served.
-    fn why(&self, name: String) -> BoxFuture<'_, Result<Why, Fault>>;
+    fn why(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>>;
     /// Returns the Squid store ID for each URL, or `None` if it is the URL itself.
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
     /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
-    fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<Purged, Fault>>;
+    fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
     /// Starts verifying all cached objects, unless that is already running. Returns the progress.
-    fn begin_verify(&self) -> Verify;
+    fn begin_verify(&self) -> VerifyProgress;
     /// Returns the progress of the verification, or `None` if none was started.
-    fn verify(&self) -> Option<Verify>;
+    fn verify(&self) -> Option<VerifyProgress>;
     /// Triggers the prefetcher. Returns the round count at which the triggered work will be complete.
-    fn call_helper(&self) -> u64;
+    fn trigger_prefetch(&self) -> u64;
     /// Returns the packages that the prefetcher has selected, most important first.
     fn prefetches(&self) -> Vec<Prefetch>;
     /// Starts importing packages from a local directory, unless an import is already running. Returns the progress.
-    fn begin_import(&self, folder: String) -> Import;
+    fn begin_import(&self, dir: String) -> ImportProgress;
     /// Returns the progress of the import, or `None` if none was started.
-    fn import(&self) -> Option<Import>;
+    fn import(&self) -> Option<ImportProgress>;
     /// Starts handing over the objects that only this node holds, unless a drain is already running. Returns the
     /// progress.
-    fn begin_drain(&self) -> Drain;
+    fn begin_drain(&self) -> DrainProgress;
     /// Returns the progress of the drain, or `None` if the node is not draining.
-    fn drain(&self) -> Option<Drain>;
+    fn drain(&self) -> Option<DrainProgress>;
     /// Cancels a drain that is in progress.
-    fn end_drain(&self);
+    fn cancel_drain(&self);
 }
 
 /// The origin of a request, which determines its permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reader<'a> {
+pub enum Audience<'a> {
     /// A user of the control socket. Only these requests can make changes.
     Operator,
     /// A network client that reached this node at this `HOST:PORT`.
@@ -92,32 +94,37 @@ pub enum Reader<'a> {
 }
 
 /// Serves a page or an API endpoint.
-pub async fn answer(operations: &dyn Operations, method: &Method, path: &str, reader: Reader<'_>) -> Response<Bytes> {
+pub async fn respond(
+    operations: &dyn Operations,
+    method: &Method,
+    path: &str,
+    reader: Audience<'_>,
+) -> Response<Bytes> {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let reads = method == Method::GET || method == Method::HEAD;
-    let trusted = reader == Reader::Operator;
+    let trusted = reader == Audience::Operator;
     if reads && matches!(path, "/" | "/-" | "/-/" | "/-/api/status") {
-        operations.look().await;
+        operations.refresh_site_reports().await;
     }
     match path {
         "/" | "/-" | "/-/" if reads => html(with_view(operations, page::overview)),
         "/-/clients" if reads => {
             let status = operations.status();
             let address = match reader {
-                Reader::Operator => &status.node.address,
-                Reader::Client(address) => address,
+                Audience::Operator => &status.node.address,
+                Audience::Client(address) => address,
             };
             html(page::clients(&status, address))
         }
         "/-/why" if reads => {
             let name = query.strip_prefix("name=").map(|name| decoded(&name.replace('+', " "))).unwrap_or_default();
             let why = match name.trim() {
-                "" => Ok(Why::default()),
-                name => operations.why(name.into()).await.map(Why::without_clients),
+                "" => Ok(Explanation::default()),
+                name => operations.why(name.into()).await.map(Explanation::without_clients),
             };
             html(page::why(&operations.status(), &name, &why, operations.now()))
         }
-        "/-/api/history" if reads => match query.strip_prefix("span=").and_then(Span::named) {
+        "/-/api/history" if reads => match query.strip_prefix("span=").and_then(Span::from_name) {
             Some(span) => json(&operations.series(span).await),
             None => text(StatusCode::BAD_REQUEST, "text/plain", "Invalid span. Use span=hour, days or month.\n"),
         },
@@ -125,7 +132,7 @@ pub async fn answer(operations: &dyn Operations, method: &Method, path: &str, re
         "/-/api/health" if reads => json(&operations.health()),
         "/-/metrics" if reads => text(StatusCode::OK, "text/plain; version=0.0.4", operations.metrics()),
         "/-/health" if reads => health(&operations.health()),
-        "/-/api/program" if reads && trusted => json_result(program::describe().await),
+        "/-/api/program" if reads && trusted => json_result(binary::describe().await),
         "/-/api/lookup" if reads && trusted => json_result(operations.lookup(decoded(query)).await),
         "/-/api/why" if reads && trusted => json_result(operations.why(decoded(query)).await),
         "/-/api/store-ids" if reads => json(&operations.store_ids(query.split('&').map(decoded).collect())),
@@ -138,7 +145,7 @@ pub async fn answer(operations: &dyn Operations, method: &Method, path: &str, re
             Some(verify) => json(&verify),
             None => text(StatusCode::NOT_FOUND, "text/plain", "No verification has been started.\n"),
         },
-        "/-/api/prefetch" if method == Method::POST && trusted => json(&operations.call_helper()),
+        "/-/api/prefetch" if method == Method::POST && trusted => json(&operations.trigger_prefetch()),
         "/-/api/prefetch" if reads && trusted => json(&operations.prefetches()),
         "/-/api/import" if method == Method::POST && trusted => json(&operations.begin_import(decoded(query))),
         "/-/api/import" if reads && trusted => match operations.import() {
@@ -146,13 +153,15 @@ pub async fn answer(operations: &dyn Operations, method: &Method, path: &str, re
             None => text(StatusCode::NOT_FOUND, "text/plain", "No import has been started.\n"),
         },
         "/-/api/drain" if method == Method::POST && trusted => json(&operations.begin_drain()),
-        "/-/api/drain" if method == Method::DELETE && trusted => json(&operations.end_drain()),
+        "/-/api/drain" if method == Method::DELETE && trusted => json(&operations.cancel_drain()),
         "/-/api/drain" if reads && trusted => match operations.drain() {
             Some(drain) => json(&drain),
             None => text(StatusCode::NOT_FOUND, "text/plain", "The node is not being drained.\n"),
         },
         "/" | "/-" | "/-/" | "/-/clients" | "/-/why" | "/-/api/status" | "/-/api/store-ids" | "/-/api/history"
-        | "/-/api/health" | "/-/metrics" | "/-/health" => only("GET, HEAD", "This page supports only GET and HEAD.\n"),
+        | "/-/api/health" | "/-/metrics" | "/-/health" => {
+            method_not_allowed("GET, HEAD", "This page supports only GET and HEAD.\n")
+        }
         _ => text(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n"),
     }
 }
@@ -166,7 +175,7 @@ pub(super) fn listen(
     method: &Method,
 ) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
     if method != Method::GET {
-        return (only("GET", "The event stream supports only GET.\n"), None);
+        return (method_not_allowed("GET", "The event stream supports only GET.\n"), None);
     }
     match operations.events().listen(|| snapshot(operations)) {
         Some(events) => (text(StatusCode::OK, "text/event-stream", ""), Some(events)),
@@ -232,19 +241,19 @@ fn json<T: serde::Serialize>(value: &T) -> Response<Bytes> {
 pub(super) fn text(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
-    let fields = response.headers_mut();
-    fields.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    fields.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    fields.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    fields.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     let policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                   base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
-    fields.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
     response
 }
 
 /// Builds a 405 response that lists the allowed methods.
-pub(super) fn only(methods: &'static str, body: &'static str) -> Response<Bytes> {
+pub(super) fn method_not_allowed(methods: &'static str, body: &'static str) -> Response<Bytes> {
     let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "text/plain", body);
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
     response
@@ -255,7 +264,7 @@ pub(super) mod tests {
     use super::*;
     use crate::telemetry::Outcome;
     use crate::telemetry::history::History;
-    use crate::telemetry::status::{Found, Reason, Request};
+    use crate::telemetry::status::{ExplainedFile, Reason, Request};
     use std::sync::atomic::{AtomicU64, Ordering};
 
     #[test]
@@ -269,14 +278,14 @@ pub(super) mod tests {
 
     /// A fake node that counts the requests that would change its state.
     #[derive(Default)]
-    pub(in crate::server) struct Fake {
+    pub(in crate::server) struct FakeNode {
         health: Health,
         changes: AtomicU64,
         history: History,
         events: Events,
     }
 
-    impl Operations for Fake {
+    impl Operations for FakeNode {
         fn status(&self) -> Status {
             Status::example()
         }
@@ -289,7 +298,7 @@ pub(super) mod tests {
         fn now(&self) -> Timestamp {
             Timestamp(1_793_526_185_007)
         }
-        fn look(&self) -> BoxFuture<'_, ()> {
+        fn refresh_site_reports(&self) -> BoxFuture<'_, ()> {
             Box::pin(std::future::ready(()))
         }
         fn series(&self, span: Span) -> BoxFuture<'_, Series> {
@@ -298,7 +307,7 @@ pub(super) mod tests {
         fn recent(&self) -> Series {
             self.history.recent(Span::Hour, self.now())
         }
-        fn hours(&self) -> Vec<(Timestamp, Sums)> {
+        fn hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
             self.history.hours(self.now(), 24)
         }
         fn events(&self) -> &Events {
@@ -307,26 +316,26 @@ pub(super) mod tests {
         fn nodes(&self, _: u64) -> Vec<Option<SocketAddr>> {
             vec![None]
         }
-        fn nodes_for_new(&self, _: u64) -> Vec<Option<SocketAddr>> {
+        fn nodes_for_new_client(&self, _: u64) -> Vec<Option<SocketAddr>> {
             vec![None]
         }
         fn reaches<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, bool> {
             Box::pin(std::future::ready(true))
         }
-        fn follow<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
+        fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
             Box::pin(async move { Err(Fault::bad_request(list.to_string())) })
         }
         fn version<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, Option<Version>> {
             Box::pin(std::future::ready(None))
         }
-        fn freshen<'a>(&'a self, _: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
+        fn refresh_mirror_list<'a>(&'a self, _: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
             Box::pin(std::future::ready(()))
         }
-        fn count(&self, _: &Url, _: IpAddr, _: Option<&HeaderValue>) {}
+        fn count_client(&self, _: &Url, _: IpAddr, _: Option<&HeaderValue>) {}
         fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>> {
             Box::pin(async move { Err(Fault::bad_request(url)) })
         }
-        fn why(&self, name: String) -> BoxFuture<'_, Result<Why, Fault>> {
+        fn why(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
             let at = self.now();
             let request = Request {
                 at,
@@ -340,62 +349,63 @@ pub(super) mod tests {
             };
             let now = Lookup { url: request.url.clone(), would: "get it from lab2".into(), ..Lookup::default() };
             let reason = Reason { at, url: request.url.clone(), why: "not stored: <private>".into() };
-            let found = vec![Found { now, requests: vec![request], reasons: vec![reason] }];
+            let found = vec![ExplainedFile { now, requests: vec![request], reasons: vec![reason] }];
             let is_known = name == "vlc";
-            Box::pin(async move { Ok(Why { name, found: if is_known { found } else { vec![] }, more: 0 }) })
+            Box::pin(async move { Ok(Explanation { name, found: if is_known { found } else { vec![] }, more: 0 }) })
         }
         fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
             urls.into_iter().map(|url| url.strip_prefix('+').map(ToOwned::to_owned)).collect()
         }
-        fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<Purged, Fault>> {
+        fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {
             self.changes.fetch_add(1, Ordering::Relaxed);
             let forgotten = url.len() as u64 + u64::from(prefix);
-            Box::pin(async move { Ok(Purged { forgotten, here: 1, nodes: 2, unanswered: vec!["lab3".into()] }) })
+            Box::pin(async move { Ok(PurgeSummary { forgotten, here: 1, nodes: 2, unanswered: vec!["lab3".into()] }) })
         }
-        fn begin_verify(&self) -> Verify {
+        fn begin_verify(&self) -> VerifyProgress {
             self.changes.fetch_add(1, Ordering::Relaxed);
-            Verify { objects: 3, ..Verify::default() }
+            VerifyProgress { objects: 3, ..VerifyProgress::default() }
         }
-        fn verify(&self) -> Option<Verify> {
-            (self.changes.load(Ordering::Relaxed) > 0).then(|| Verify { objects: 4, ..Verify::default() })
+        fn verify(&self) -> Option<VerifyProgress> {
+            (self.changes.load(Ordering::Relaxed) > 0)
+                .then(|| VerifyProgress { objects: 4, ..VerifyProgress::default() })
         }
-        fn call_helper(&self) -> u64 {
+        fn trigger_prefetch(&self) -> u64 {
             self.changes.fetch_add(1, Ordering::Relaxed) + 1
         }
         fn prefetches(&self) -> Vec<Prefetch> {
             Vec::new()
         }
-        fn begin_import(&self, folder: String) -> Import {
+        fn begin_import(&self, dir: String) -> ImportProgress {
             self.changes.fetch_add(1, Ordering::Relaxed);
-            Import { error: Some(folder), ..Import::default() }
+            ImportProgress { error: Some(dir), ..ImportProgress::default() }
         }
-        fn import(&self) -> Option<Import> {
+        fn import(&self) -> Option<ImportProgress> {
             None
         }
-        fn begin_drain(&self) -> Drain {
+        fn begin_drain(&self) -> DrainProgress {
             self.changes.fetch_add(1, Ordering::Relaxed);
-            Drain { handed: 5, ..Drain::default() }
+            DrainProgress { handed: 5, ..DrainProgress::default() }
         }
-        fn drain(&self) -> Option<Drain> {
+        fn drain(&self) -> Option<DrainProgress> {
             None
         }
-        fn end_drain(&self) {
+        fn cancel_drain(&self) {
             self.changes.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    async fn asked(node: &Fake, method: &str, path: &str, trusted: bool) -> (u16, String) {
+    async fn asked(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let reader = if trusted { Reader::Operator } else { Reader::Client("lab1.example.org:3142") };
-        let answer = answer(node, &method, path, reader).await;
-        assert!(answer.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().starts_with("default-src 'none'"));
-        assert_eq!(answer.headers().contains_key(ALLOW), answer.status() == StatusCode::METHOD_NOT_ALLOWED);
-        (answer.status().as_u16(), String::from_utf8(answer.into_body().to_vec()).unwrap())
+        let reader = if trusted { Audience::Operator } else { Audience::Client("lab1.example.org:3142") };
+        let response = respond(node, &method, path, reader).await;
+        assert!(response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().starts_with("default-src 'none'"));
+        assert_eq!(response.headers().contains_key(ALLOW), response.status() == StatusCode::METHOD_NOT_ALLOWED);
+        (response.status().as_u16(), String::from_utf8(response.into_body().to_vec()).unwrap())
     }
 
     #[tokio::test]
     async fn clients_can_read_and_not_change() {
-        let node = Fake::default();
+        let node = FakeNode::default();
         for (path, start) in [
             ("/-/", "<!doctype html>"),
             ("/", "<!doctype html>"),
@@ -432,7 +442,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn control_socket_allows_changes() {
-        let node = Fake::default();
+        let node = FakeNode::default();
         assert_eq!(asked(&node, "GET", "/-/api/verify", true).await.0, 404, "nobody has begun it");
         let purged = r#"{"forgotten":3,"here":1,"nodes":2,"unanswered":["lab3"]}"#;
         assert_eq!(asked(&node, "POST", "/-/api/purge?a%3Fb", true).await, (200, purged.into()));
@@ -454,7 +464,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn why_page_explains_file_without_client_addresses() {
-        let node = Fake::default();
+        let node = FakeNode::default();
         let (status, page) = asked(&node, "GET", "/-/why?name=+vlc", false).await;
         assert_eq!(status, 200);
         for part in [
@@ -474,8 +484,10 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn degraded_node_returns_503_with_reason() {
-        let node =
-            Fake { health: Health { degraded: vec!["disk full".into()], ..Health::default() }, ..Fake::default() };
+        let node = FakeNode {
+            health: Health { degraded: vec!["disk full".into()], ..Health::default() },
+            ..FakeNode::default()
+        };
         assert_eq!(asked(&node, "GET", "/-/health", false).await, (503, "degraded\ndisk full\n".into()));
     }
 }

@@ -12,25 +12,26 @@ use std::time::Duration;
 
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::{
-    Answer, Finished, GROUP, Get, Growing, OBJECT_MAX, PIECE_MAX, Span, Want, groups_of, piece_head,
+    FinishedObject, GROUP, GetRequest, GrowingObject, OBJECT_MAX, PIECE_MAX, ResponseFrame, Span, Want, groups_of,
+    piece_head,
 };
 use imirror_protocol::wire::{self, HEADER_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::cluster::description::describe;
+use crate::cluster::description::encode;
 use crate::content::KeyHash;
-use crate::fetch::{Fetcher, Local, Reader};
+use crate::fetch::{Fetcher, LocalContent, Reader};
 use crate::os::clock::Clock;
 use crate::store::{Blob, Entry, ObjectId};
 use crate::telemetry::Telemetry;
 
 /// Maximum number of bytes of a cached object per write.
-const PIECE: u64 = 256 * 1024;
+const CHUNK_BYTES: u64 = 256 * 1024;
 
 /// Interval of the keep-alive messages that show a waiting peer that this node is still responsive.
-const ALIVE_EVERY: Duration = Duration::from_millis(50);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Concurrency limits and timeouts for peer transfers.
 #[derive(Debug, Clone, Copy)]
@@ -38,23 +39,23 @@ pub struct Limits {
     /// Maximum number of concurrent transfers in total.
     pub transfers: u32,
     /// Maximum number of concurrent transfers to one peer.
-    pub transfers_to_one: u32,
+    pub transfers_per_peer: u32,
     /// Timeout for receiving the complete request.
     pub request: Duration,
-    /// Timeout for writing one `PIECE` to the peer.
+    /// Timeout for writing one `CHUNK_BYTES` to the peer.
     pub stall: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         let (request, stall) = (Duration::from_secs(2), Duration::from_secs(30));
-        Self { transfers: 256, transfers_to_one: 32, request, stall }
+        Self { transfers: 256, transfers_per_peer: 32, request, stall }
     }
 }
 
 /// How a transfer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum TransferOutcome {
     /// All requested data was written to the stream.
     Sent,
     /// This node does not have the object.
@@ -78,93 +79,99 @@ struct Inner {
     telemetry: Arc<Telemetry>,
     clock: Clock,
     limits: Limits,
-    under_way: Mutex<UnderWay>,
+    in_progress: Mutex<ActiveTransfers>,
 }
 
 /// The number of transfers in progress, in total and per peer.
 #[derive(Default)]
-struct UnderWay {
+struct ActiveTransfers {
     all: u32,
     to: BTreeMap<NodeId, u32>,
 }
 
 impl PeerService {
     pub fn new(fetcher: Fetcher, telemetry: Arc<Telemetry>, clock: Clock, limits: Limits) -> Self {
-        Self(Arc::new(Inner { fetcher, telemetry, clock, limits, under_way: Mutex::default() }))
+        Self(Arc::new(Inner { fetcher, telemetry, clock, limits, in_progress: Mutex::default() }))
     }
 
     /// Serves one request from `peer` after the stream's tag has been read. The future can be cancelled at any time.
-    pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> Ended {
-        let mut talk = Talk { stream, service: self };
-        let ended = self.hear_and_answer(peer, &mut talk).await.unwrap_or(Ended::Left);
-        if matches!(ended, Ended::Sent | Ended::NotHere | Ended::Busy) && talk.finish().await.is_err() {
-            return Ended::Left;
+    pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> TransferOutcome {
+        let mut talk = PeerExchange { stream, service: self };
+        let ended = self.handle_request(peer, &mut talk).await.unwrap_or(TransferOutcome::Left);
+        if matches!(ended, TransferOutcome::Sent | TransferOutcome::NotHere | TransferOutcome::Busy)
+            && talk.finish().await.is_err()
+        {
+            return TransferOutcome::Left;
         }
         ended
     }
 
-    async fn hear_and_answer<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn handle_request<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         peer: NodeId,
-        talk: &mut Talk<'_, S>,
-    ) -> io::Result<Ended> {
+        talk: &mut PeerExchange<'_, S>,
+    ) -> io::Result<TransferOutcome> {
         // Read the request before refusing it. If the stream closed while the peer was writing, the node would appear
         // broken rather than busy.
         let get = match timeout(self.0.limits.request, talk.request()).await {
             Ok(Ok(Some(get))) => get,
             // The request type was added in a later version.
-            Ok(Ok(None)) => return talk.say_not_here().await,
-            Ok(Err(_)) | Err(_) => return Ok(Ended::BadRequest),
+            Ok(Ok(None)) => return talk.send_not_here().await,
+            Ok(Err(_)) | Err(_) => return Ok(TransferOutcome::BadRequest),
         };
-        match self.enter(peer) {
-            Some(_place) => self.answer(talk, &get).await,
-            None => talk.say(&Answer::Busy).await.map(|()| Ended::Busy),
+        match self.acquire_slot(peer) {
+            Some(_place) => self.respond(talk, &get).await,
+            None => talk.send_frame(&ResponseFrame::Busy).await.map(|()| TransferOutcome::Busy),
         }
     }
 
     /// Reserves a transfer slot, or returns `None` if a limit is reached.
-    fn enter(&self, peer: NodeId) -> Option<Place<'_>> {
+    fn acquire_slot(&self, peer: NodeId) -> Option<TransferSlot<'_>> {
         let limits = &self.0.limits;
-        let mut under_way = self.under_way();
-        let to_this_one = under_way.to.get(&peer).copied().unwrap_or(0);
-        if under_way.all >= limits.transfers || to_this_one >= limits.transfers_to_one {
+        let mut in_progress = self.active_transfers();
+        let to_this_one = in_progress.to.get(&peer).copied().unwrap_or(0);
+        if in_progress.all >= limits.transfers || to_this_one >= limits.transfers_per_peer {
             return None;
         }
-        under_way.all += 1;
-        under_way.to.insert(peer, to_this_one + 1);
-        Some(Place { service: self, peer })
+        in_progress.all += 1;
+        in_progress.to.insert(peer, to_this_one + 1);
+        Some(TransferSlot { service: self, peer })
     }
 
-    fn under_way(&self) -> MutexGuard<'_, UnderWay> {
-        self.0.under_way.lock()
+    fn active_transfers(&self) -> MutexGuard<'_, ActiveTransfers> {
+        self.0.in_progress.lock()
     }
 
-    async fn answer<S: AsyncRead + AsyncWrite + Unpin>(&self, talk: &mut Talk<'_, S>, get: &Get) -> io::Result<Ended> {
+    async fn respond<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        talk: &mut PeerExchange<'_, S>,
+        get: &GetRequest,
+    ) -> io::Result<TransferOutcome> {
         let key = KeyHash(get.key.0);
-        let mut here = pin!(self.0.fetcher.here(&key, get.known.map(ObjectId)));
+        let mut here = pin!(self.0.fetcher.local_content(&key, get.known.map(ObjectId)));
         let here = loop {
-            match timeout(ALIVE_EVERY, here.as_mut()).await {
+            match timeout(KEEP_ALIVE_INTERVAL, here.as_mut()).await {
                 Ok(here) => break here,
                 Err(_) => talk.send(&piece_head(0)).await?,
             }
         };
         match here {
-            Ok(Local::Stored(entry, blob)) => self.send(talk, get, &entry, &blob).await,
-            Ok(Local::Growing(reader)) => self.follow(talk, get, reader).await,
-            Ok(Local::Nothing) | Err(_) => talk.say_not_here().await,
+            Ok(LocalContent::Stored(entry, blob)) => self.send(talk, get, &entry, &blob).await,
+            Ok(LocalContent::Growing(reader)) => self.follow(talk, get, reader).await,
+            Ok(LocalContent::Nothing) | Err(_) => talk.send_not_here().await,
         }
     }
 
     async fn send<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        talk: &mut Talk<'_, S>,
-        get: &Get,
+        talk: &mut PeerExchange<'_, S>,
+        get: &GetRequest,
         entry: &Entry,
         blob: &Arc<Blob>,
-    ) -> io::Result<Ended> {
+    ) -> io::Result<TransferOutcome> {
         let now = self.0.clock.now();
-        let answer = describe(&entry.url, &entry.head, entry.class, entry.digest.as_ref()).map(|description| {
-            Answer::Finished(Finished {
+        let response = encode(&entry.url, &entry.head, entry.class, entry.digest.as_ref()).map(|description| {
+            ResponseFrame::Finished(FinishedObject {
                 description,
                 object: entry.object.0,
                 size: entry.size,
@@ -172,11 +179,11 @@ impl PeerService {
                 confirmed_age: millis(now.since(entry.confirmed_at())),
             })
         });
-        let frame = answer.filter(|_| entry.size <= OBJECT_MAX).and_then(|answer| answer.encode().ok());
-        let Some(frame) = frame else { return talk.say_not_here().await };
+        let frame = response.filter(|_| entry.size <= OBJECT_MAX).and_then(|response| response.encode().ok());
+        let Some(frame) = frame else { return talk.send_not_here().await };
         talk.send(&frame).await?;
         if get.want == Want::Head {
-            return Ok(Ended::Sent);
+            return Ok(TransferOutcome::Sent);
         }
         if get.list {
             talk.send(blob.list()).await?;
@@ -184,12 +191,12 @@ impl PeerService {
         for groups in groups_of(&get.spans, entry.size) {
             let (mut at, end) = (groups.start * GROUP, (groups.end * GROUP).min(entry.size));
             while at < end {
-                let piece = match blob.bytes(at..end.min(at + PIECE)).await {
+                let piece = match blob.bytes(at..end.min(at + CHUNK_BYTES)).await {
                     Ok(piece) => piece,
                     Err(fault) => {
                         self.0.telemetry.failed(self.0.clock.now(), entry.url.as_str(), &fault);
                         self.0.fetcher.handles().store.drop_damaged(entry, &fault);
-                        return Ok(Ended::BrokenOff);
+                        return Ok(TransferOutcome::BrokenOff);
                     }
                 };
                 talk.send(&piece).await?;
@@ -197,32 +204,32 @@ impl PeerService {
                 at += piece.len() as u64;
             }
         }
-        Ok(Ended::Sent)
+        Ok(TransferOutcome::Sent)
     }
 
     async fn follow<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        talk: &mut Talk<'_, S>,
-        get: &Get,
+        talk: &mut PeerExchange<'_, S>,
+        get: &GetRequest,
         mut reader: Box<Reader>,
-    ) -> io::Result<Ended> {
+    ) -> io::Result<TransferOutcome> {
         let plan = reader.download.plan();
         let total = reader.download.total();
-        let answer = describe(&plan.url, &plan.head, plan.class, plan.digest.as_ref())
-            .map(|description| Answer::Growing(Growing { description, total }));
+        let response = encode(&plan.url, &plan.head, plan.class, plan.digest.as_ref())
+            .map(|description| ResponseFrame::Growing(GrowingObject { description, total }));
         let can_be_told = total.is_none_or(|total| total <= OBJECT_MAX);
-        let frame = answer.filter(|_| can_be_told).and_then(|answer| answer.encode().ok());
-        let Some(frame) = frame else { return talk.say_not_here().await };
+        let frame = response.filter(|_| can_be_told).and_then(|response| response.encode().ok());
+        let Some(frame) = frame else { return talk.send_not_here().await };
         talk.send(&frame).await?;
         if get.want == Want::Head {
-            return Ok(Ended::Sent);
+            return Ok(TransferOutcome::Sent);
         }
         let Span { start: mut at, end } = get.spans.first().copied().unwrap_or(Span { start: 0, end: u64::MAX });
         while at < end {
             let range = at..end.min(at.saturating_add(PIECE_MAX as u64));
             let mut next = pin!(reader.arrived(range));
             let arrived = loop {
-                match timeout(ALIVE_EVERY, next.as_mut()).await {
+                match timeout(KEEP_ALIVE_INTERVAL, next.as_mut()).await {
                     Ok(arrived) => break arrived,
                     // Sending the keep-alive also detects a peer that has disconnected.
                     Err(_) => talk.send(&piece_head(0)).await?,
@@ -237,50 +244,50 @@ impl PeerService {
                 }
                 Ok(None) => break,
                 Err(_) => {
-                    talk.say(&Answer::BrokenOff).await?;
-                    return Ok(Ended::BrokenOff);
+                    talk.send_frame(&ResponseFrame::BrokenOff).await?;
+                    return Ok(TransferOutcome::BrokenOff);
                 }
             }
         }
         let complete = reader.download.entry().map(|entry| (entry.object.0, entry.size));
-        talk.say(&Answer::Complete(complete)).await.map(|()| Ended::Sent)
+        talk.send_frame(&ResponseFrame::Complete(complete)).await.map(|()| TransferOutcome::Sent)
     }
 }
 
 /// A transfer slot, released when dropped.
-struct Place<'a> {
+struct TransferSlot<'a> {
     service: &'a PeerService,
     peer: NodeId,
 }
 
-impl Drop for Place<'_> {
+impl Drop for TransferSlot<'_> {
     fn drop(&mut self) {
-        let mut under_way = self.service.under_way();
-        under_way.all -= 1;
-        if let Some(count) = under_way.to.get_mut(&self.peer) {
+        let mut in_progress = self.service.active_transfers();
+        in_progress.all -= 1;
+        if let Some(count) = in_progress.to.get_mut(&self.peer) {
             *count -= 1;
             if *count == 0 {
-                under_way.to.remove(&self.peer);
+                in_progress.to.remove(&self.peer);
             }
         }
     }
 }
 
 /// A stream to a peer, whose writes time out according to the service's limits.
-struct Talk<'a, S> {
+struct PeerExchange<'a, S> {
     stream: S,
     service: &'a PeerService,
 }
 
-impl<S: AsyncRead + Unpin> Talk<'_, S> {
+impl<S: AsyncRead + Unpin> PeerExchange<'_, S> {
     /// Reads the request. Returns `None` if this version does not know the request type.
-    async fn request(&mut self) -> io::Result<Option<Get>> {
+    async fn request(&mut self) -> io::Result<Option<GetRequest>> {
         let mut bytes = Vec::with_capacity(256);
-        let mut stream = (&mut self.stream).take((HEADER_MAX + Get::BODY_MAX) as u64);
+        let mut stream = (&mut self.stream).take((HEADER_MAX + GetRequest::BODY_MAX) as u64);
         loop {
             let header = wire::header(&bytes).map_err(io::Error::other)?;
             if let Some(header) = header.filter(|header| bytes.len() >= header.head + header.body) {
-                return Get::decode(&bytes[..header.head + header.body]).map_err(io::Error::other);
+                return GetRequest::decode(&bytes[..header.head + header.body]).map_err(io::Error::other);
             }
             // The read also returns 0 when the request exceeds its size limit.
             if stream.read_buf(&mut bytes).await? == 0 {
@@ -290,18 +297,18 @@ impl<S: AsyncRead + Unpin> Talk<'_, S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Talk<'_, S> {
-    async fn say(&mut self, answer: &Answer) -> io::Result<()> {
-        let frame = answer.encode().map_err(io::Error::other)?;
+impl<S: AsyncWrite + Unpin> PeerExchange<'_, S> {
+    async fn send_frame(&mut self, response: &ResponseFrame) -> io::Result<()> {
+        let frame = response.encode().map_err(io::Error::other)?;
         self.send(&frame).await
     }
 
-    async fn say_not_here(&mut self) -> io::Result<Ended> {
-        self.say(&Answer::NotHere).await.map(|()| Ended::NotHere)
+    async fn send_not_here(&mut self) -> io::Result<TransferOutcome> {
+        self.send_frame(&ResponseFrame::NotHere).await.map(|()| TransferOutcome::NotHere)
     }
 
     async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        for piece in bytes.chunks(PIECE as usize) {
+        for piece in bytes.chunks(CHUNK_BYTES as usize) {
             timeout(self.service.0.limits.stall, self.stream.write_all(piece)).await??;
         }
         Ok(())

@@ -22,14 +22,14 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use super::client::{Answering, Client, HEADERS_MAX, names_keep_alive, respond};
+use super::client::{Client, HEADERS_MAX, ResponseFuture, requests_keep_alive, respond};
 use super::meter::Meter;
 use crate::content::Url;
 use crate::family::classify;
 use crate::os::tasks;
 use crate::proxy::read_ahead::{Feedback, Window};
-use crate::proxy::{LineRef, Reply};
-use crate::rules::tells_who_asks;
+use crate::proxy::{ProxyResponse, RequestLineRef};
+use crate::rules::carries_credentials;
 
 /// How far down the queue requests are started. Each response that waits for its turn keeps a file open.
 const DEPTH: usize = 32;
@@ -73,7 +73,7 @@ struct Queued {
 struct Started {
     request: Request<()>,
     /// Declared before `turn`, so that a task whose client has disconnected does not take that for its turn.
-    response: oneshot::Receiver<(Reply, Meter)>,
+    response: oneshot::Receiver<(ProxyResponse, Meter)>,
     /// Dropped when the request's turn has come.
     turn: oneshot::Sender<()>,
 }
@@ -146,12 +146,13 @@ impl Pipeline {
 
     fn is_worth_starting(&self, request: &Request<()>) -> bool {
         let service = &self.client.service;
-        let line = LineRef::of(request.method(), request.uri(), request.headers());
-        line.is_none_or(|line| service.proxy.at_once(line, service.clock.now()).is_none()) && is_for_repository(request)
+        let line = RequestLineRef::of(request.method(), request.uri(), request.headers());
+        line.is_none_or(|line| service.proxy.fast_path_hit(line, service.clock.now()).is_none())
+            && is_for_repository(request)
     }
 
     /// Responds to the request that hyper has reached, which is the first one in the queue unless the queue is empty.
-    pub(super) fn answer(self: &Arc<Self>, request: Request<Incoming>) -> Answering {
+    pub(super) fn handle(self: &Arc<Self>, request: Request<Incoming>) -> ResponseFuture {
         let (started, has_company) = {
             let queue = &mut *self.queue.lock();
             queue.considered = queue.considered.saturating_sub(1);
@@ -163,24 +164,24 @@ impl Pipeline {
         let started = started.filter(|started| is_same(&started.request, &request));
         let may_need_retry = || has_company && is_bodiless(&request) && is_for_repository(&request);
         if started.is_none() && !may_need_retry() {
-            return self.client.answer(request);
+            return self.client.handle(request);
         }
         self.client.mark_active();
         if started.is_none()
-            && let Some(response) = self.client.answer_at_once(&request)
+            && let Some(response) = self.client.handle_fast_path(&request)
         {
             return Either::Left(futures_util::future::ready(Ok(response)));
         }
         let (pipeline, request) = (self.clone(), request.map(drop));
         Either::Right(Box::pin(async move {
             let (reply, meter) = pipeline.reply(&request, started).await;
-            Ok(respond(reply, meter, names_keep_alive(request.headers())))
+            Ok(respond(reply, meter, requests_keep_alive(request.headers())))
         }))
     }
 
     /// Returns the response to the current request. An error that read-ahead may have caused, by opening more connections
     /// than the server accepts, does not reach the client: the request is retried once, on its own.
-    async fn reply(&self, request: &Request<()>, started: Option<Box<Started>>) -> (Reply, Meter) {
+    async fn reply(&self, request: &Request<()>, started: Option<Box<Started>>) -> (ProxyResponse, Meter) {
         let (client, clock) = (&self.client, &self.client.service.clock);
         // This meter logs the request if the client disconnects before there is a response.
         let mut waiting = client.meter(request);
@@ -210,7 +211,7 @@ impl Pipeline {
 }
 
 /// Handles a request without counting it. The caller resumes the meter if the response is sent.
-async fn handle(client: &Arc<Client>, request: Request<()>) -> (Reply, Meter) {
+async fn handle(client: &Arc<Client>, request: Request<()>) -> (ProxyResponse, Meter) {
     let mut meter = client.meter(&request);
     meter.suspend();
     client.reply(request.map(|()| None), meter).await
@@ -221,7 +222,7 @@ async fn read_ahead(
     client: Arc<Client>,
     request: Request<()>,
     mut is_turn: oneshot::Receiver<()>,
-    mut respond: oneshot::Sender<(Reply, Meter)>,
+    mut respond: oneshot::Sender<(ProxyResponse, Meter)>,
     _running: watch::Receiver<()>,
 ) -> Feedback {
     // A request that the client is waiting for needs no slot.
@@ -294,8 +295,8 @@ fn is_for_repository<B>(request: &Request<B>) -> bool {
     let url = || Url::from_parts(false, uri.host().unwrap_or("localhost"), uri.path_and_query()?.as_str()).ok();
     request.method() == Method::GET
         && uri.authority().is_none_or(|authority| !authority.as_str().contains('@'))
-        && !request.headers().keys().any(tells_who_asks)
-        && url().is_some_and(|url| classify(&url).class.is_ours())
+        && !request.headers().keys().any(carries_credentials)
+        && url().is_some_and(|url| classify(&url).class.is_repository_content())
 }
 
 fn is_bodiless(request: &Request<Incoming>) -> bool {

@@ -13,26 +13,26 @@ use tokio::time::timeout;
 
 use super::client::{Client, ClientService};
 use crate::content::Url;
-use crate::fetch::small;
+use crate::fetch::read_small_response;
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
-use crate::upstream::{Answer, Hop, Patience, Request};
+use crate::upstream::{Hop, Request, Timeouts, UpstreamResponse};
 
 /// The path used to probe whether a host is a node. Requests for it do not trigger a probe, or two nodes would probe
 /// each other forever.
 const HEALTH: &str = "/-/health";
 
 /// Maximum time that a client waits for the probe.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a probe result is cached.
-const KNOWN_FOR: Duration = Duration::from_secs(3600);
+const PROBE_TTL: Duration = Duration::from_secs(3600);
 
 const HOSTS_MAX: usize = 1024;
 
 /// The server that a request is intended for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Meant {
+pub(super) enum Addressee {
     Node,
     /// The request is for this URL on another server.
     Server(Url),
@@ -42,29 +42,29 @@ pub(super) enum Meant {
 
 /// Caches, for each probed host, the time of the probe and whether the host is a node.
 #[derive(Clone)]
-pub struct Hosts(Arc<Cache<String, (Timestamp, bool)>>);
+pub struct ProbedHosts(Arc<Cache<String, (Timestamp, bool)>>);
 
-impl Default for Hosts {
+impl Default for ProbedHosts {
     fn default() -> Self {
         Self(Arc::new(Cache::new(HOSTS_MAX)))
     }
 }
 
 impl ClientService {
-    pub(super) async fn meant(&self, uri: &Uri, fields: &HeaderMap, client: &Client) -> Meant {
-        let Some(url) = url_at_host(uri, fields).filter(|url| !self.is_own_name(url.host())) else {
-            return Meant::Node;
+    pub(super) async fn addressee(&self, uri: &Uri, headers: &HeaderMap, client: &Client) -> Addressee {
+        let Some(url) = url_at_host(uri, headers).filter(|url| !self.is_own_name(url.host())) else {
+            return Addressee::Node;
         };
         if client.destination.is_some_and(|address| !net::is_local(address)) {
-            return Meant::Server(url);
+            return Addressee::Server(url);
         }
         if url.path() == HEALTH {
-            return Meant::Node;
+            return Addressee::Node;
         }
-        match self.leads_to_a_node(&url, client.address).await {
-            Some(true) => Meant::Node,
-            Some(false) => Meant::Server(url),
-            None => Meant::Either(url),
+        match self.resolves_to_node(&url, client.address).await {
+            Some(true) => Addressee::Node,
+            Some(false) => Addressee::Server(url),
+            None => Addressee::Either(url),
         }
     }
 
@@ -72,61 +72,61 @@ impl ClientService {
         host == "localhost" || host.eq_ignore_ascii_case(&self.name)
     }
 
-    async fn leads_to_a_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
+    async fn resolves_to_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
         let known = self.hosts.0.get(url.host());
         if let Some((at, is_node)) = known
-            && self.clock.now().since(at) < KNOWN_FOR
+            && self.clock.now().since(at) < PROBE_TTL
         {
             return Some(is_node);
         }
-        let asked = timeout(PATIENCE, self.ask(url, client)).await.ok().flatten();
+        let probed = timeout(TIMEOUT, self.probe(url, client)).await.ok().flatten();
         // If the probe fails, keep the previous result.
-        let is_node = asked.or(known.map(|(_, is_node)| is_node))?;
+        let is_node = probed.or(known.map(|(_, is_node)| is_node))?;
         self.hosts.0.insert(url.host().to_owned(), (self.clock.now(), is_node));
         Some(is_node)
     }
 
-    async fn ask(&self, url: &Url, client: IpAddr) -> Option<bool> {
+    async fn probe(&self, url: &Url, client: IpAddr) -> Option<bool> {
         let upstreams = &self.proxy.handles().upstreams;
         // A host that resolves to this machine or to the client, which is then a reverse proxy, refers to this node.
         let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_local(*address);
         if upstreams.addresses(url.host()).await.iter().any(is_near) {
             return Some(true);
         }
-        let question = url.with_path_and_query(HEALTH).ok()?;
-        if upstreams.down(&question).is_some() {
+        let query = url.with_path_and_query(HEALTH).ok()?;
+        if upstreams.down(&query).is_some() {
             return None;
         }
         let (upstreams, hosts, clock) = (upstreams.clone(), self.hosts.clone(), self.clock.clone());
         // Probe in a separate task, so that a late result is still cached for the next request.
-        let asking = tasks::spawn("ask a host whether it is a node", async move {
-            let (host, fields) = (question.host().to_owned(), HeaderMap::new());
-            let patience = Patience::OF_CLIENTS;
-            let request = Request { method: Method::GET, url: question, fields, body: None, patience };
+        let probe = tasks::spawn("ask a host whether it is a node", async move {
+            let (host, headers) = (query.host().to_owned(), HeaderMap::new());
+            let timeout = Timeouts::LIKE_CLIENTS;
+            let request = Request { method: Method::GET, url: query, headers, body: None, timeouts: timeout };
             let is_node = is_node(upstreams.send(request).await.ok()?).await?;
             hosts.0.insert(host, (clock.now(), is_node));
             Some(is_node)
         });
-        asking.await.ok()?
+        probe.await.ok()?
     }
 }
 
 /// Builds the URL from a request's path and `Host` header, if the port is 80. Paths under `/HTTPS//` are excluded,
 /// because only nodes have them.
-fn url_at_host(uri: &Uri, fields: &HeaderMap) -> Option<Url> {
+fn url_at_host(uri: &Uri, headers: &HeaderMap) -> Option<Url> {
     let is_any = |path: &&str| path.starts_with('/') && !path.starts_with("/HTTPS//");
     let path = uri.path_and_query().map(|path| path.as_str()).filter(is_any)?;
-    let mut hosts = fields.get_all(HOST).iter();
+    let mut hosts = headers.get_all(HOST).iter();
     let (host, None) = (hosts.next()?.to_str().ok()?, hosts.next()) else { return None };
     let url = Url::from_parts(false, host, path).ok()?;
     (uri.authority().is_none() && url.port() == 80).then_some(url)
 }
 
 /// Returns whether a health response comes from a node, or `None` if it may be an error from the parent proxy.
-async fn is_node(answer: Answer) -> Option<bool> {
-    let is_refusal = answer.status.is_server_error() || matches!(answer.status.as_u16(), 403 | 407);
-    let may_be_of_parent = is_refusal && matches!(answer.via, Hop::Parent(_));
-    let page = small(answer).await.ok()?;
+async fn is_node(response: UpstreamResponse) -> Option<bool> {
+    let is_refusal = response.status.is_server_error() || matches!(response.status.as_u16(), 403 | 407);
+    let may_be_of_parent = is_refusal && matches!(response.via, Hop::Parent(_));
+    let page = read_small_response(response).await.ok()?;
     let is_node = page.body.starts_with(b"ok\n") || page.body.starts_with(b"degraded\n");
     (is_node || !may_be_of_parent).then_some(is_node)
 }
@@ -139,8 +139,8 @@ mod tests {
     #[test]
     fn only_port_80_is_redirected() {
         let url = |uri: &'static str, hosts: &[&'static str]| {
-            let fields = hosts.iter().map(|host| (HOST, HeaderValue::from_static(host))).collect();
-            url_at_host(&Uri::from_static(uri), &fields).map(|url| url.to_string())
+            let headers = hosts.iter().map(|host| (HOST, HeaderValue::from_static(host))).collect();
+            url_at_host(&Uri::from_static(uri), &headers).map(|url| url.to_string())
         };
         assert_eq!(url("/a?b", &["example.org"]).as_deref(), Some("http://example.org/a?b"));
         assert_eq!(url("/", &["192.0.2.1:80"]).as_deref(), Some("http://192.0.2.1/"));

@@ -10,12 +10,12 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 
 use super::assets;
+use super::binary;
 use super::client::{Client, ClientService};
-use super::lists::{self, List, Requester};
-use super::meter::{Meter, What};
-use super::pages::{self, Reader};
-use super::program;
-use super::redirected::Meant;
+use super::lists::{self, NodeListKind, Requester};
+use super::meter::{Meter, RequestTarget};
+use super::pages::{self, Audience};
+use super::redirected::Addressee;
 use super::setup;
 use super::upload::Upload;
 use crate::content::Url;
@@ -23,12 +23,12 @@ use crate::family::{classify, client_of};
 use crate::fault::{Cause, Fault};
 use crate::indexes;
 use crate::os::tasks;
-use crate::proxy::target::{Target, at_short_name, names_nothing, parse_target};
-use crate::proxy::{Asked, Content, LineRef, Reply};
+use crate::proxy::target::{Target, at_short_name, parse_target, unknown_path};
+use crate::proxy::{ClientRequest, Content, ProxyResponse, RequestLineRef};
 use crate::registries;
-use crate::repository::{Named, metalink};
+use crate::repository::{ResolvedUrl, metalink};
 use crate::telemetry::{Outcome, Subject};
-use crate::upstream::Patience;
+use crate::upstream::Timeouts;
 
 impl ClientService {
     pub(super) async fn route(
@@ -36,23 +36,23 @@ impl ClientService {
         request: Request<Option<Incoming>>,
         client: &Client,
         meter: &mut Meter,
-    ) -> Result<Reply, Fault> {
-        let (method, fields) = (request.method(), request.headers());
+    ) -> Result<ProxyResponse, Fault> {
+        let (method, headers) = (request.method(), request.headers());
         let is_repo = |name: &str| self.repos.is_repo(name);
-        check_framing(fields)?;
-        if request.version() == Version::HTTP_11 && !fields.contains_key(HOST) {
+        check_framing(headers)?;
+        if request.version() == Version::HTTP_11 && !headers.contains_key(HOST) {
             // RFC 9112, section 3.2, requires this rejection.
             return Err(Fault::bad_request("an HTTP/1.1 request requires a Host header"));
         }
         let is_own = |host: &str| self.is_own_name(host);
-        let read = |uri: &Uri| parse_target(method, uri, fields, is_repo, is_own, client.local);
+        let read = |uri: &Uri| parse_target(method, uri, headers, is_repo, is_own, client.local);
         let by_path = read(request.uri());
-        let server = match self.meant(request.uri(), fields, client).await {
-            Meant::Server(url) => Some(url),
+        let server = match self.addressee(request.uri(), headers, client).await {
+            Addressee::Server(url) => Some(url),
             // Paths under `/-/` belong to the node, even if they are malformed.
-            Meant::Either(url) if url.path().starts_with("/-/") => None,
-            Meant::Either(url) => Some(url).filter(|_| matches!(by_path, Ok(Target::Above(_)) | Err(_))),
-            Meant::Node => None,
+            Addressee::Either(url) if url.path().starts_with("/-/") => None,
+            Addressee::Either(url) => Some(url).filter(|_| matches!(by_path, Ok(Target::Above(_)) | Err(_))),
+            Addressee::Node => None,
         };
         let names_node = request.uri().authority().is_none() && server.is_none();
         let target = match server.map(|url| url.as_str().parse()) {
@@ -64,78 +64,84 @@ impl ClientService {
                 let named = self.repos.resolve(&url);
                 // Rewrite index pages only for direct requests. A proxy client needs the links to point to the original
                 // index.
-                if names_node && indexes::is_page(&url, fields) {
-                    let (asked, _) = asked(request, url, named, meter);
-                    return Ok(indexes::answer(&self.proxy, &asked).await);
+                if names_node && indexes::is_page(&url, headers) {
+                    let (asked, _) = client_request(request, url, named, meter);
+                    return Ok(indexes::handle(&self.proxy, &asked).await);
                 }
                 // Do not redirect a client that uses the node as its proxy, because it would request the target from
                 // the node again.
                 let manager =
-                    fields.get(USER_AGENT).filter(|_| names_node).and_then(|agent| client_of(agent.as_bytes()));
+                    headers.get(USER_AGENT).filter(|_| names_node).and_then(|agent| client_of(agent.as_bytes()));
                 let server = manager.filter(|manager| !manager.falls_back).map(|_| url.clone());
                 let reply = self.forward(request, url, named, meter).await;
                 Ok(match server {
-                    Some(server) => reply.or_to_server(&server),
+                    Some(server) => reply.or_redirect_to_upstream(&server),
                     None => reply,
                 })
             }
             Target::Repo { name, rest } => {
-                let named = self.repos.named(&name, &rest)?;
+                let named = self.repos.resolve_path(&name, &rest)?;
                 Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
             }
             Target::Above(path) => self.forward_above(request, client, &path, meter).await,
-            Target::Registry(path) => match registries::Wanted::read(&path) {
-                Some(registries::Wanted::Presence) => Ok(registries::presence()),
-                Some(registries::Wanted::Content(url)) => {
-                    let named = Named { key: url.clone(), sources: vec![url.clone()] };
-                    let (asked, _) = asked(request, url, named, meter);
+            Target::Registry(path) => match registries::RegistryRequest::read(&path) {
+                Some(registries::RegistryRequest::VersionCheck) => Ok(registries::version_check_response()),
+                Some(registries::RegistryRequest::Content(url)) => {
+                    let named = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
+                    let (asked, _) = client_request(request, url, named, meter);
                     // Disable the fast path, which would omit the digest header that some clients require.
-                    Ok(registries::answer(&self.proxy, Asked { line: None, ..asked }).await)
+                    Ok(registries::handle(&self.proxy, ClientRequest { line: None, ..asked }).await)
                 }
                 None => self.forward_above(request, client, &path, meter).await,
             },
             Target::List { list, rest } => {
-                meter.names(What::Text(list.to_string()), Subject::Own);
+                meter.set_target(RequestTarget::Text(list.to_string()), Subject::Own);
                 self.serve_list(request, &list, &rest, meter).await
             }
             Target::Tunnel { host, port } => {
-                meter.names(What::Text(format!("{host}:{port}")), Subject::Other);
+                meter.set_target(RequestTarget::Text(format!("{host}:{port}")), Subject::Other);
                 self.tunnel(request, &host, port).await
             }
             Target::Own(path) => {
-                meter.names(What::Text(path.clone()), Subject::Own);
-                self.own_page(&path, method, fields, client).await
+                meter.set_target(RequestTarget::Text(path.clone()), Subject::Own);
+                self.own_page(&path, method, headers, client).await
             }
             Target::Foreign(path) => {
-                meter.names(What::Text(path.clone()), Subject::Own);
+                meter.set_target(RequestTarget::Text(path.clone()), Subject::Own);
                 redirect_to_own_address(&path, client.local)
             }
-            Target::Server => Ok(Reply::text(StatusCode::OK, "", Outcome::Own)),
+            Target::Server => Ok(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
         }
     }
 
-    async fn own_page(&self, path: &str, method: &Method, fields: &HeaderMap, client: &Client) -> Result<Reply, Fault> {
-        let host = fields.get(HOST).and_then(|host| host.to_str().ok());
-        let asker = Requester { address: client.address, local: client.local, host };
+    async fn own_page(
+        &self,
+        path: &str,
+        method: &Method,
+        headers: &HeaderMap,
+        client: &Client,
+    ) -> Result<ProxyResponse, Fault> {
+        let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+        let requester = Requester { address: client.address, local: client.local, host };
         let reads = method == Method::GET || method == Method::HEAD;
-        let (page, live) = if let Some(list) = List::named(path) {
-            (lists::answer(list, method, &asker, &*self.operations, &self.repos).await?, None)
-        } else if let Some(asset) = assets::answer(path, fields).filter(|_| reads) {
+        let (page, live) = if let Some(list) = NodeListKind::from_path(path) {
+            (lists::respond(list, method, &requester, &*self.operations, &self.repos).await?, None)
+        } else if let Some(asset) = assets::respond(path, headers).filter(|_| reads) {
             (asset, None)
         } else if let Some(script) =
-            setup::answer(path, || lists::for_set_up(&asker, &*self.operations)).filter(|_| reads)
+            setup::respond(path, || lists::nodes_for_setup(&requester, &*self.operations)).filter(|_| reads)
         {
             (script, None)
-        } else if let Some(program) = program::answer(path, &asker.own_name()).await.filter(|_| reads) {
+        } else if let Some(program) = binary::respond(path, &requester.own_name()).await.filter(|_| reads) {
             (program, None)
         } else if path == pages::EVENTS {
             pages::listen(&*self.operations, method)
         } else {
-            let reader = Reader::Client(&asker.own_name());
-            (pages::answer(&*self.operations, method, path, reader).await, None)
+            let reader = Audience::Client(&requester.own_name());
+            (pages::respond(&*self.operations, method, path, reader).await, None)
         };
-        let reply = page_reply(page);
-        Ok(Reply { content: live.map_or(reply.content, Content::Live), ..reply })
+        let reply = page_response(page);
+        Ok(ProxyResponse { content: live.map_or(reply.content, Content::Live), ..reply })
     }
 
     /// Serves a file from the repository of a mirror list. For the path `/`, returns the mirrors themselves.
@@ -145,20 +151,20 @@ impl ClientService {
         list: &Url,
         rest: &str,
         meter: &mut Meter,
-    ) -> Result<Reply, Fault> {
+    ) -> Result<ProxyResponse, Fault> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            return Ok(page_reply(pages::only("GET, HEAD", "repositories are read-only\n")));
+            return Ok(page_response(pages::method_not_allowed("GET, HEAD", "repositories are read-only\n")));
         }
-        let repo = self.operations.follow(list).await?;
-        let named = repo.named(rest)?;
+        let repo = self.operations.follow_mirror_list(list).await?;
+        let named = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
             mirrors.sort_by_cached_key(|mirror| self.proxy.handles().upstreams.down(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
-            return Ok(page_reply(pages::text(StatusCode::OK, "text/plain; charset=utf-8", lines)));
+            return Ok(page_response(pages::text(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
         if rest == metalink::ROOT {
-            self.operations.count(list, meter.client().address, request.headers().get(USER_AGENT));
+            self.operations.count_client(list, meter.client().address, request.headers().get(USER_AGENT));
         }
         Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
     }
@@ -170,38 +176,44 @@ impl ClientService {
         client: &Client,
         path: &str,
         meter: &mut Meter,
-    ) -> Result<Reply, Fault> {
+    ) -> Result<ProxyResponse, Fault> {
         if let Some(named) = self.proxy.above_repository(client.caller, path) {
             return Ok(self.forward(request, named.sources[0].clone(), named, meter).await);
         }
-        let url = at_short_name(path).ok_or_else(|| names_nothing(path))?;
+        let url = at_short_name(path).ok_or_else(|| unknown_path(path))?;
         if self.proxy.handles().upstreams.addresses(url.host()).await.is_empty() {
-            return Err(names_nothing(path));
+            return Err(unknown_path(path));
         }
         let named = self.repos.resolve(&url);
         Ok(self.forward(request, url, named, meter).await)
     }
 
-    async fn forward(&self, request: Request<Option<Incoming>>, url: Url, named: Named, meter: &mut Meter) -> Reply {
-        if let Some(repo) = self.repos.of_root(&named.key) {
-            self.operations.freshen(&repo).await;
+    async fn forward(
+        &self,
+        request: Request<Option<Incoming>>,
+        url: Url,
+        named: ResolvedUrl,
+        meter: &mut Meter,
+    ) -> ProxyResponse {
+        if let Some(repo) = self.repos.for_root(&named.key) {
+            self.operations.refresh_mirror_list(&repo).await;
         }
-        let (asked, body) = asked(request, url, named, meter);
+        let (asked, body) = client_request(request, url, named, meter);
         let body = body.filter(|body| !hyper::body::Body::is_end_stream(body));
-        self.proxy.answer(asked, body.map(|body| Upload::new(body).boxed_unsync())).await
+        self.proxy.handle(asked, body.map(|body| Upload::new(body).boxed_unsync())).await
     }
 
     /// Opens an uncached CONNECT tunnel, if the port is allowed.
-    async fn tunnel(&self, request: Request<Option<Incoming>>, host: &str, port: u16) -> Result<Reply, Fault> {
+    async fn tunnel(&self, request: Request<Option<Incoming>>, host: &str, port: u16) -> Result<ProxyResponse, Fault> {
         if !self.clients.connect_ports.contains(&port) {
             let detail =
                 format!("CONNECT to port {port} (the administrator can allow it with `[clients] connect_ports`)");
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
         self.proxy.check_hops(request.headers())?;
-        let hops = self.proxy.handles().hops.passed(request.headers());
+        let hops = self.proxy.handles().hops.forwarded_headers(request.headers());
         let (mut upstream, hop) =
-            self.proxy.handles().upstreams.tunnel(host, port, &hops, Patience::OF_CLIENTS.connect).await?;
+            self.proxy.handles().upstreams.tunnel(host, port, &hops, Timeouts::LIKE_CLIENTS.connect).await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
             let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
@@ -210,8 +222,8 @@ impl ClientService {
                 telemetry.tunnelled(up + down);
             }
         });
-        let mut reply = Reply::text(StatusCode::OK, "", Outcome::Tunnel);
-        reply.fields.clear();
+        let mut reply = ProxyResponse::text(StatusCode::OK, "", Outcome::Tunnel);
+        reply.headers.clear();
         reply.content = Content::Empty;
         reply.from = Some(hop.to_string());
         Ok(reply)
@@ -219,7 +231,7 @@ impl ClientService {
 
     /// Rejects a client that is not permitted. `/-/setup` returns 200 with a script that prints the reason, because
     /// `curl -f` and `wget -q` hide error responses.
-    pub(super) fn denied(&self, address: IpAddr, path: &str) -> Reply {
+    pub(super) fn denied(&self, address: IpAddr, path: &str) -> ProxyResponse {
         self.telemetry.refused(self.clock.now(), address);
         let text = format!(
             "imirror {} does not serve {address}.\nThe administrator can allow this address with `[clients] \
@@ -228,46 +240,51 @@ impl ClientService {
             self.clients.with([address])
         );
         match path {
-            "/-/setup" => Reply::text(StatusCode::OK, setup::refusal(&text), Outcome::Denied),
-            _ => Reply::text(StatusCode::FORBIDDEN, format!("Forbidden\n\n{text}"), Outcome::Denied),
+            "/-/setup" => ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied),
+            _ => ProxyResponse::text(StatusCode::FORBIDDEN, format!("Forbidden\n\n{text}"), Outcome::Denied),
         }
     }
 }
 
 /// Converts a request into the form that `Proxy` takes, and returns its body separately.
-fn asked(request: Request<Option<Incoming>>, url: Url, named: Named, meter: &mut Meter) -> (Asked, Option<Incoming>) {
-    let line = LineRef::of(request.method(), request.uri(), request.headers()).map(LineRef::to_line);
+fn client_request(
+    request: Request<Option<Incoming>>,
+    url: Url,
+    named: ResolvedUrl,
+    meter: &mut Meter,
+) -> (ClientRequest, Option<Incoming>) {
+    let line = RequestLineRef::of(request.method(), request.uri(), request.headers()).map(RequestLineRef::to_line);
     let (parts, body) = request.into_parts();
-    meter.names(What::Url(url.clone()), classify(&named.key).class.into());
+    meter.set_target(RequestTarget::Url(url.clone()), classify(&named.key).class.into());
     let client = Some(meter.client().caller.by(&parts.headers));
-    let (method, fields) = (parts.method, parts.headers);
-    (Asked { method, url, key: named.key, sources: named.sources, fields, line, client }, body)
+    let (method, headers) = (parts.method, parts.headers);
+    (ClientRequest { method, url, key: named.key, sources: named.sources, headers, line, client }, body)
 }
 
-/// Converts one of the node's own pages into a `Reply`.
-fn page_reply(page: Response<Bytes>) -> Reply {
+/// Converts one of the node's own pages into a `ProxyResponse`.
+fn page_response(page: Response<Bytes>) -> ProxyResponse {
     let (parts, body) = page.into_parts();
     let content = Content::Text(body);
-    Reply { status: parts.status, fields: parts.headers, content, outcome: Outcome::Own, from: None }
+    ProxyResponse { status: parts.status, headers: parts.headers, content, outcome: Outcome::Own, from: None }
 }
 
 /// Redirects to the page at the node's IP address. This defeats DNS rebinding, because the browser treats the target as
 /// a different origin.
-fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<Reply, Fault> {
+fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<ProxyResponse, Fault> {
     let foreign = || Fault::bad_request("this page is available only at the node's address or its configured `name`");
     let local = local.ok_or_else(foreign)?;
     let place = format!("http://{}{path}", SocketAddr::new(local.ip().to_canonical(), local.port()));
-    let field = HeaderValue::try_from(&place).map_err(|_| foreign())?;
+    let header = HeaderValue::try_from(&place).map_err(|_| foreign())?;
     let text = format!("This page is available only at the node's address or its configured `name`: {place}\n");
-    let mut reply = Reply::text(StatusCode::TEMPORARY_REDIRECT, text, Outcome::Own);
-    reply.fields.insert(LOCATION, field);
+    let mut reply = ProxyResponse::text(StatusCode::TEMPORARY_REDIRECT, text, Outcome::Own);
+    reply.headers.insert(LOCATION, header);
     Ok(reply)
 }
 
 /// Rejects any transfer coding other than a single `chunked`, which parsers could interpret differently (RFC 9112,
 /// section 6.1).
-fn check_framing(fields: &HeaderMap) -> Result<(), Fault> {
-    let codings: Vec<_> = fields.get_all(TRANSFER_ENCODING).iter().collect();
+fn check_framing(headers: &HeaderMap) -> Result<(), Fault> {
+    let codings: Vec<_> = headers.get_all(TRANSFER_ENCODING).iter().collect();
     match codings.as_slice() {
         [] => Ok(()),
         [one] if one.as_bytes().eq_ignore_ascii_case(b"chunked") => Ok(()),

@@ -49,10 +49,10 @@ fn programs() -> String {
 }
 
 /// Returns the manual proxy settings for a package manager, followed by the setup command, which covers more cases.
-pub fn by_hand(client: &Client, node: &str) -> String {
+pub fn manual_setup(client: &Client, node: &str) -> String {
     format!(
         "{}# Better, for repositories over https too, and so that this machine goes on without the node:\n# {}\n",
-        client.by_hand.replace("{node}", node),
+        client.manual_setup.replace("{node}", node),
         command(node)
     )
 }
@@ -76,8 +76,8 @@ pub fn sha256() -> String {
 }
 
 /// Serves the setup script. `nodes` returns the `HOST:PORT` of each node that the client should use, in order.
-pub(super) fn answer(path: &str, nodes: impl FnOnce() -> Vec<String>) -> Option<Response<Bytes>> {
-    let answer = match path.split('?').next()? {
+pub(super) fn respond(path: &str, nodes: impl FnOnce() -> Vec<String>) -> Option<Response<Bytes>> {
+    let response = match path.split('?').next()? {
         "/-/setup.sh" => Bytes::from_static(script().as_bytes()),
         "/-/setup" => {
             let nodes = nodes().join(" ");
@@ -89,11 +89,11 @@ pub(super) fn answer(path: &str, nodes: impl FnOnce() -> Vec<String>) -> Option<
         }
         _ => return None,
     };
-    Some(text(StatusCode::OK, "text/x-shellscript; charset=utf-8", answer))
+    Some(text(StatusCode::OK, "text/x-shellscript; charset=utf-8", response))
 }
 
 /// Returns a script that prints `why` and fails. Client scripts match on its first line.
-pub(super) fn refusal(why: &str) -> String {
+pub(super) fn error_script(why: &str) -> String {
     let line = why.trim_end().replace('\n', " ");
     format!("# Refused: {line}\ncat >&2 <<'END'\n{}\nEND\nexit 1\n", why.trim_end())
 }

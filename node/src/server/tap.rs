@@ -40,7 +40,7 @@ impl Tap {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Reads further requests, up to a limit. Returns `Ready` when the client has disconnected.
+    /// Reads further requests, up to a limit. Returns `ReadyBytes` when the client has disconnected.
     pub(super) fn poll_disconnect(&self, cx: &mut Context<'_>) -> Poll<()> {
         let inner = &mut *self.0.lock();
         // While nothing is queued, hyper is still reading from the stream itself.

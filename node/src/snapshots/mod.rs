@@ -5,8 +5,8 @@
 //! exact version lists. Together they form one snapshot of the repository. This module identifies clients by connection
 //! and does not handle their HTTP requests.
 
+mod checksums;
 mod client_roots;
-mod promises;
 mod signatures;
 mod switch;
 
@@ -22,25 +22,25 @@ use tokio::time::timeout;
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::classify;
 use crate::fault::Fault;
-use crate::fetch::{Fetch, Fetched, Fetcher, Handles, Pace};
+use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, Services};
 use crate::os::tasks;
-use crate::repository::{Listed, metalink, root};
-use crate::rules::Reuse;
-use crate::rules::packages::Demand;
-use client_roots::{ClientRoots, Followed};
+use crate::repository::{ListedFile, metalink, root};
+use crate::rules::CacheDecision;
+use crate::rules::packages::RequestDirectives;
+use client_roots::{ClientRoots, RootRefreshes};
 use signatures::content;
 
-pub use client_roots::Caller;
-pub(crate) use promises::{Handing, Reconsidered};
+pub(crate) use checksums::{Reconsidered, ServedMetadata};
+pub use client_roots::ClientConnection;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
 const TRUSTED_MAX: usize = 4096;
 
 /// How long a metalink request waits for upstream to revalidate the file that the metalink describes.
-const VERSION_PATIENCE: Duration = Duration::from_secs(3);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of concurrent signature verification processes.
-const CHECKING_MAX: usize = 2;
+const VERIFICATIONS_MAX: usize = 2;
 
 /// Gives each client a consistent view of a repository. Cheap to clone.
 #[derive(Clone)]
@@ -51,7 +51,7 @@ pub struct Snapshots {
 
 struct State {
     client_roots: ClientRoots,
-    followed: Followed,
+    followed: RootRefreshes,
     /// Content IDs of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
@@ -60,23 +60,23 @@ struct State {
 
 impl Snapshots {
     /// Returns the store, the site and the other components that requests use.
-    pub fn handles(&self) -> &Handles {
+    pub fn handles(&self) -> &Services {
         self.fetcher.handles()
     }
 
     pub fn new(fetcher: Fetcher) -> Self {
         let state = Arc::new(State {
             client_roots: ClientRoots::new(),
-            followed: Followed::new(),
+            followed: RootRefreshes::new(),
             trusted: Cache::new(TRUSTED_MAX),
-            checking: Semaphore::new(CHECKING_MAX),
+            checking: Semaphore::new(VERIFICATIONS_MAX),
         });
         Self { fetcher, state }
     }
 
     /// Fetches a file. New top-level metadata is served only after the files that clients need from it are cached. Also
     /// returns whether the request joined another request's fetch.
-    pub(crate) async fn fetch(&self, fetch: Fetch) -> (Fetched, bool) {
+    pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
         let (waiter, leader) = self.fetcher.enter(&fetch);
         let snapshots = self.clone();
         let work = leader.map(|leader| {
@@ -91,41 +91,41 @@ impl Snapshots {
     }
 
     /// Fetches a file without joining a concurrent fetch of the same key.
-    async fn fetch_now(&self, fetch: Fetch) -> Fetched {
-        let repo = self.handles().options.repos.of_root(&fetch.url);
-        match repo.and_then(|repo| repo.permitted()) {
+    async fn fetch_now(&self, fetch: FetchRequest) -> FetchOutcome {
+        let repo = self.handles().options.repos.for_root(&fetch.url);
+        match repo.and_then(|repo| repo.permitted_versions()) {
             Some(permitted) => self.fetch_permitted(fetch, &permitted).await,
             None => self.fetch_whole(fetch).await,
         }
     }
 
-    /// Revalidates top-level metadata if `demand` and its age require that. Returns `false` if upstream did not give a
-    /// usable response.
-    pub(crate) async fn revalidate(&self, root: &Url, demand: Demand) -> bool {
-        let wanted = classify(root).wanted();
-        let cached = self.handles().find(root, &wanted).await;
-        if self.handles().decide(&wanted, cached.as_ref(), demand) == Reuse::Serve {
+    /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
+    /// give a usable response.
+    pub(crate) async fn revalidate(&self, root: &Url, directives: RequestDirectives) -> bool {
+        let expected = classify(root).expected_content();
+        let cached = self.handles().find(root, &expected).await;
+        if self.handles().decide(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
             return true;
         }
-        let fetch = Fetch::new(self.handles().options.repos.resolve(root), wanted);
+        let fetch = FetchRequest::new(self.handles().options.repos.resolve(root), expected);
         // Some repositories send the same `Last-Modified` date for every version.
-        let fetch = Fetch { cached, insist: demand.revalidate, trusts_dates: false, ..fetch };
+        let fetch = FetchRequest { cached, force_revalidate: directives.revalidate, trusts_dates: false, ..fetch };
         let fetched = self.fetch(fetch).await.0;
-        if let Fetched::Download(download) = &fetched {
+        if let FetchOutcome::Download(download) = &fetched {
             download.completed().await;
         }
-        !matches!(fetched, Fetched::Failed(_) | Fetched::Stale(_))
+        !matches!(fetched, FetchOutcome::Failed(_) | FetchOutcome::Stale(_))
     }
 
     /// Returns the digest and size of the package or top-level metadata that clients currently get at `url`, for the
     /// node's own metalinks. Returns `None` if the version cannot be determined quickly.
     pub async fn version(&self, url: &Url) -> Option<metalink::Version> {
-        let wanted = self.wanted(url, &classify(url), None).await;
-        if let Some(digest) = wanted.digest() {
-            return Some(metalink::Version::of(digest, wanted.size()));
+        let expected = self.expected_content(url, &classify(url), None).await;
+        if let Some(digest) = expected.digest() {
+            return Some(metalink::Version::of(digest, expected.size()));
         }
-        let _ = timeout(VERSION_PATIENCE, self.revalidate(url, Demand::default())).await;
-        let stored = self.handles().find(url, &wanted).await.filter(|_| root::place(url).is_some())?;
+        let _ = timeout(VERSION_TIMEOUT, self.revalidate(url, RequestDirectives::default())).await;
+        let stored = self.handles().find(url, &expected).await.filter(|_| root::locate(url).is_some())?;
         let digest =
             Digest::new(Algorithm::Sha256, &Sha256::digest(content(&self.handles().store, &stored).await.ok()?))?;
         Some(metalink::Version::of(&digest, Some(stored.size)))
@@ -136,17 +136,17 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails if upstream is unreachable or does not send valid metadata. The cached version then stays in use.
-    pub async fn refresh(&self, root: &Url, age: Duration, pace: &Arc<Pace>) -> Result<(), Fault> {
+    pub async fn refresh(&self, root: &Url, age: Duration, throttle: &Arc<PrefetchThrottle>) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
-        let (key, wanted) = fetcher.handles().options.meant(root, None);
-        let cached = fetcher.handles().find(&key, &wanted).await;
-        let fetch = Fetch::ahead(self.handles().options.repos.resolve(root), wanted, age, pace);
+        let (key, expected) = fetcher.handles().options.resolve_url(root, None);
+        let cached = fetcher.handles().find(&key, &expected).await;
+        let fetch = FetchRequest::for_prefetch(self.handles().options.repos.resolve(root), expected, age, throttle);
         // Keep this fetch separate from those of clients, which may require a fresher result than `age` allows.
-        match self.fetch_now(Fetch { cached, ..fetch }).await {
-            Fetched::Failed(fault) | Fetched::Stale(fault) => return Err(fault),
-            Fetched::Download(download) => {
+        match self.fetch_now(FetchRequest { cached, ..fetch }).await {
+            FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => return Err(fault),
+            FetchOutcome::Download(download) => {
                 if let Some(entry) = download.stored().await {
-                    fetcher.learn(&key, &entry).await;
+                    fetcher.parse_metadata(&key, &entry).await;
                 }
             }
             _ => {}
@@ -157,16 +157,16 @@ impl Snapshots {
     /// Downloads and parses a package index that the top-level metadata lists.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`Fetcher::bring`].
-    pub async fn refresh_list(&self, list: &Listed, pace: &Arc<Pace>) -> Result<(), Fault> {
+    /// Fails under the same conditions as [`Fetcher::prefetch`].
+    pub async fn refresh_index(&self, list: &ListedFile, throttle: &Arc<PrefetchThrottle>) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
-        let (key, wanted) = fetcher.handles().options.meant(&list.url, Some(&list.promise));
+        let (key, expected) = fetcher.handles().options.resolve_url(&list.url, Some(&list.checksum));
         // A copy on a peer is not enough, because this node has to parse the index.
-        if fetcher.handles().find(&key, &wanted).await.is_none() {
-            fetcher.bring(&list.url, Some(&list.promise), pace).await?;
+        if fetcher.handles().find(&key, &expected).await.is_none() {
+            fetcher.prefetch(&list.url, Some(&list.checksum), throttle).await?;
         }
-        if let Some(entry) = fetcher.handles().find(&key, &wanted).await {
-            fetcher.learn(&key, &entry).await;
+        if let Some(entry) = fetcher.handles().find(&key, &expected).await {
+            fetcher.parse_metadata(&key, &entry).await;
         }
         Ok(())
     }

@@ -10,17 +10,17 @@ use std::sync::Arc;
 
 use http::{Method, StatusCode};
 
-use super::{Caller, Snapshots};
+use super::{ClientConnection, Snapshots};
 use crate::content::{KeyHash, Url};
-use crate::family::{Class, classify, is_page};
+use crate::family::{Class, classify, is_html};
 use crate::fault::Fault;
-use crate::fetch::{Fetch, Fetched, Holder, small, store_file};
+use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, read_small_response, store_file};
 use crate::os::tasks;
 use crate::repository::signature::{Signature, verify};
 use crate::repository::{ContentId, root};
-use crate::rules::Reuse;
-use crate::rules::packages::{self, Demand};
-use crate::store::{Entry, Plan, Store, blocking};
+use crate::rules::CacheDecision;
+use crate::rules::packages::{self, RequestDirectives};
+use crate::store::{Entry, ObjectPlan, Store, blocking};
 use crate::telemetry::Outcome;
 use crate::upstream::Request;
 
@@ -30,10 +30,15 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails if the signature cannot be fetched, is invalid or cannot be verified.
-    pub(super) async fn bring_signature(&self, fetch: &Fetch, from: &Holder, root: &Arc<Entry>) -> Result<(), Fault> {
+    pub(super) async fn fetch_signed_root(
+        &self,
+        fetch: &FetchRequest,
+        from: &MetadataSource,
+        root: &Arc<Entry>,
+    ) -> Result<(), Fault> {
         let (url, keyring) = (&fetch.url, self.handles().options.keyring(&fetch.url));
         let mut signature = None;
-        if let Some(Signature::Beside(beside)) = Signature::of(url) {
+        if let Some(Signature::Detached(beside)) = Signature::of(url) {
             let used = self.handles().store.lookup(beside.key_hash()).await.unwrap_or_default();
             if keyring.is_none() && used.is_none() {
                 return Ok(());
@@ -46,7 +51,7 @@ impl Snapshots {
                 }
             }
             signature = match from {
-                Holder::Mirror(mirror) => {
+                MetadataSource::Mirror(mirror) => {
                     let signature = self.fetch_signature(fetch, mirror, root).await?;
                     if signature.is_none() {
                         // The cached signature belongs to older metadata. Remove it so that clients get upstream's.
@@ -55,8 +60,8 @@ impl Snapshots {
                     signature
                 }
                 // Copy the signature that the peer has cached for this version.
-                Holder::Peer(peer) => {
-                    let key = kept_under(root);
+                MetadataSource::Peer(peer) => {
+                    let key = storage_key(root);
                     if self.fetcher.copy(key, *peer).await
                         && let Ok(Some(entry)) = self.handles().store.lookup(key).await
                     {
@@ -67,7 +72,7 @@ impl Snapshots {
             };
         }
         // Metadata that needs verification is never taken from a peer.
-        let (Some(keyring), Holder::Mirror(source)) = (keyring, from) else { return Ok(()) };
+        let (Some(keyring), MetadataSource::Mirror(source)) = (keyring, from) else { return Ok(()) };
         let checked = self.check(keyring, root, signature).await;
         let checked = checked.map_err(|why| {
             Fault::malformed(source.authority(), format!("cannot verify the signature of {url}: {why}"))
@@ -80,22 +85,27 @@ impl Snapshots {
 
     /// Fetches and caches a mirror's current detached signature. Returns `None` if there is none, or if truncation
     /// could go unnoticed because the body has no framing and no keyring is configured.
-    async fn fetch_signature(&self, fetch: &Fetch, source: &Url, root: &Arc<Entry>) -> Result<Option<Vec<u8>>, Fault> {
+    async fn fetch_signature(
+        &self,
+        fetch: &FetchRequest,
+        source: &Url,
+        root: &Arc<Entry>,
+    ) -> Result<Option<Vec<u8>>, Fault> {
         let both = (Signature::of(source), Signature::of(&fetch.url));
-        let (Some(Signature::Beside(url)), Some(Signature::Beside(beside))) = both else { return Ok(None) };
-        let request = Request::new(Method::GET, url, fetch.request_fields(&self.handles().hops));
-        let answer = self.handles().upstreams.fetch(request).await?;
-        let has_end = answer.body.has_end() || self.handles().options.keyring(&fetch.url).is_some();
-        let answer = small(answer).await?;
-        if answer.status != StatusCode::OK || !has_end || is_page(&answer.body) {
+        let (Some(Signature::Detached(url)), Some(Signature::Detached(beside))) = both else { return Ok(None) };
+        let request = Request::new(Method::GET, url, fetch.request_headers(&self.handles().hops));
+        let response = self.handles().upstreams.fetch(request).await?;
+        let has_end = response.body.has_end() || self.handles().options.keyring(&fetch.url).is_some();
+        let response = read_small_response(response).await?;
+        if response.status != StatusCode::OK || !has_end || is_html(&response.body) {
             return Ok(None);
         }
-        let head = packages::stored_head(&answer.fields, self.handles().clock.now());
-        let length = Some(answer.body.len() as u64);
-        let plan = Plan::new(beside.clone(), kept_under(root), Class::MutableMetadata, head, length);
-        let entry = store_file(&self.handles().store, plan, Cursor::new(answer.body.clone())).await?;
+        let head = packages::stored_head(&response.headers, self.handles().clock.now());
+        let length = Some(response.body.len() as u64);
+        let plan = ObjectPlan::new(beside.clone(), storage_key(root), Class::MutableMetadata, head, length);
+        let entry = store_file(&self.handles().store, plan, Cursor::new(response.body.clone())).await?;
         self.handles().store.link(&entry, beside.key_hash(), beside).await;
-        Ok(Some(answer.body.to_vec()))
+        Ok(Some(response.body.to_vec()))
     }
 
     /// Returns whether cached top-level metadata has a valid signature, or needs none. The metadata may have been
@@ -107,18 +117,18 @@ impl Snapshots {
             return true;
         }
         let signature = match kind {
-            Signature::Beside(_) => match self.handles().store.lookup(kept_under(root)).await {
+            Signature::Detached(_) => match self.handles().store.lookup(storage_key(root)).await {
                 Ok(Some(signature)) => content(&self.handles().store, &signature).await.ok(),
                 _ => return false,
             },
-            Signature::Within => None,
+            Signature::Inline => None,
         };
         self.check(keyring, root, signature).await.is_ok()
     }
 
     async fn check(&self, keyring: &Path, root: &Arc<Entry>, signature: Option<Vec<u8>>) -> Result<(), String> {
         match Signature::of(&root.url) {
-            Some(Signature::Beside(_)) if signature.is_none() => return Err("the signature is missing".into()),
+            Some(Signature::Detached(_)) if signature.is_none() => return Err("the signature is missing".into()),
             // Alpine uses a different signature format, which only the clients can verify.
             None => return Err("the node cannot verify signatures for this repository type; remove `keyring`".into()),
             _ => {}
@@ -137,13 +147,13 @@ impl Snapshots {
     pub(crate) async fn signature(
         &self,
         root: &Url,
-        fetch: Fetch,
-        client: Option<Caller>,
-        demand: Demand,
+        fetch: FetchRequest,
+        client: Option<ClientConnection>,
+        directives: RequestDirectives,
     ) -> Option<(Arc<Entry>, Outcome)> {
         let url = fetch.url.clone();
-        let handed = client.and_then(|client| self.state.client_roots.get(client, root));
-        let object = handed.or_else(|| self.handles().options.generations.current_root(root))?;
+        let served = client.and_then(|client| self.state.client_roots.get(client, root));
+        let object = served.or_else(|| self.handles().options.generations.current_root(root))?;
         let key = signature_key(&object);
         let kept = self.handles().store.lookup(key).await.unwrap_or_default();
         if self.handles().options.generations.current_root(root) != Some(object) {
@@ -156,13 +166,13 @@ impl Snapshots {
                 self.handles().store.link(&used, key, url.clone()).await?
             }
         };
-        if self.handles().decide(&fetch.wanted, Some(&kept), demand) == Reuse::Serve {
+        if self.handles().decide(&fetch.expected, Some(&kept), directives) == CacheDecision::Serve {
             return Some((kept, Outcome::Hit));
         }
         self.handles().telemetry.revalidated();
-        let fetch = Fetch { cached: Some(kept.clone()), insist: demand.revalidate, ..fetch };
+        let fetch = FetchRequest { cached: Some(kept.clone()), force_revalidate: directives.revalidate, ..fetch };
         match self.fetch(fetch).await.0 {
-            Fetched::Download(download) => match download.stored().await {
+            FetchOutcome::Download(download) => match download.stored().await {
                 Some(new) if self.belongs_to(&new, root, &object).await => {
                     let linked = self.handles().store.link(&new, key, url).await?;
                     Some((linked, Outcome::RefreshModified))
@@ -170,8 +180,8 @@ impl Snapshots {
                 _ => Some((kept, Outcome::RefreshUnmodified)),
             },
             // The response is uncacheable, so each client has to request its own.
-            Fetched::Unshared(..) => None,
-            Fetched::Stale(_) | Fetched::Failed(_) => Some((kept, Outcome::Stale)),
+            FetchOutcome::Unshared(..) => None,
+            FetchOutcome::Stale(_) | FetchOutcome::Failed(_) => Some((kept, Outcome::Stale)),
             _ => Some((kept, Outcome::RefreshUnmodified)),
         }
     }
@@ -180,11 +190,11 @@ impl Snapshots {
     /// that metadata and the signature passes any configured keyring check.
     async fn belongs_to(&self, signature: &Arc<Entry>, root: &Url, object: &ContentId) -> bool {
         let Some(stored) = self.handles().store.lookup(root.key_hash()).await.unwrap_or_default() else { return true };
-        let fetch = Fetch::new(self.handles().options.repos.resolve(root), classify(root).wanted());
-        let fetch = Fetch { cached: Some(stored.clone()), insist: true, ..fetch };
+        let fetch = FetchRequest::new(self.handles().options.repos.resolve(root), classify(root).expected_content());
+        let fetch = FetchRequest { cached: Some(stored.clone()), force_revalidate: true, ..fetch };
         let is_current = match self.fetch(fetch).await.0 {
-            Fetched::Confirmed => stored.object.0 == *object,
-            Fetched::Replaced(new) => new.object.0 == *object,
+            FetchOutcome::Revalidated => stored.object.0 == *object,
+            FetchOutcome::Replaced(new) => new.object.0 == *object,
             _ => false,
         };
         let Some(keyring) = self.handles().options.keyring(root).filter(|_| is_current) else { return is_current };
@@ -195,7 +205,7 @@ impl Snapshots {
     }
 
     /// Returns the key of the current root's signature, if this is the URL of one.
-    pub(crate) fn signature_name(&self, url: &Url) -> Option<KeyHash> {
+    pub(crate) fn current_signature_key(&self, url: &Url) -> Option<KeyHash> {
         let root = self.handles().options.generations.current_root(&Signature::root_of(url)?)?;
         Some(signature_key(&root))
     }
@@ -209,7 +219,7 @@ pub(super) async fn content(store: &Store, entry: &Arc<Entry>) -> Result<Vec<u8>
     blocking("read a root", read).await
 }
 
-fn kept_under(root: &Arc<Entry>) -> KeyHash {
+fn storage_key(root: &Arc<Entry>) -> KeyHash {
     signature_key(&root.object.0)
 }
 

@@ -15,18 +15,21 @@ use super::Snapshots;
 use crate::content::{KeyHash, Url};
 use crate::family::{self, Listing, classify};
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Download, Fetch, Fetched, Flaw, Holder, NewDownload, NextRoot, confirm_again, could_not_be_kept};
+use crate::fetch::{
+    Download, FetchOutcome, FetchRequest, HoldBackReason, MetadataSource, NewDownload, NextRoot, is_store_failure,
+    refresh_entry,
+};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::metalink::Root;
-use crate::repository::{Listed, Promise, root};
-use crate::store::{Entry, Plan, Store};
+use crate::repository::{ExpectedChecksum, ListedFile, root};
+use crate::store::{Entry, ObjectPlan, Store};
 
 /// How long a client waits for the new generation before it gets the old one. The switch continues in the background.
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Maximum number of concurrent downloads for a new generation.
-const PARTS_AT_ONCE: usize = 16;
+const CONCURRENT_FILES_MAX: usize = 16;
 
 /// Maximum number of metalink versions to try. Older versions are needed while the mirrors are still synchronising.
 const VERSIONS_MAX: usize = 3;
@@ -34,102 +37,109 @@ const VERSIONS_MAX: usize = 3;
 impl Snapshots {
     /// Fetches the newest version that the metalink permits and that the cache or any mirror has. If there is none, the
     /// cached version is kept.
-    pub(super) async fn fetch_permitted(&self, fetch: Fetch, permitted: &Root) -> Fetched {
+    pub(super) async fn fetch_permitted(&self, fetch: FetchRequest, permitted: &Root) -> FetchOutcome {
         let mut lacking = None;
         for (digest, size) in permitted.versions().take(VERSIONS_MAX) {
-            let wanted = fetch.wanted.clone().promised(&Promise { digest, size });
-            if let Some(entry) = self.handles().find(&fetch.url, &wanted).await {
+            let expected = fetch.expected.clone().with_checksum(&ExpectedChecksum { digest, size });
+            if let Some(entry) = self.handles().find(&fetch.url, &expected).await {
                 if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
-                    return Fetched::Confirmed;
+                    return FetchOutcome::Revalidated;
                 }
                 // The permitted version is already cached, possibly under another URL.
                 let url = &fetch.url;
                 let Some(linked) = self.handles().store.link(&entry, url.key_hash(), url.clone()).await else {
-                    return Fetched::Failed(Fault::internal(
+                    return FetchOutcome::Failed(Fault::internal(
                         "The cached file was removed while this request was being handled. Try again.",
                     ));
                 };
-                self.fetcher.learn(url, &linked).await;
-                return Fetched::Replaced(linked);
+                self.fetcher.parse_metadata(url, &linked).await;
+                return FetchOutcome::Replaced(linked);
             }
             // Fetch by digest, because peers may have a different version under the same URL.
-            let key = wanted.key(&fetch.url);
-            let fetched = match self.fetch_whole(Fetch { key, wanted, ..fetch.clone() }).await {
-                Fetched::Download(download) => {
+            let key = expected.key(&fetch.url);
+            let fetched = match self.fetch_whole(FetchRequest { key, expected, ..fetch.clone() }).await {
+                FetchOutcome::Download(download) => {
                     // The file is small, so verify it completely before serving any of it.
                     if let Some(entry) = download.stored().await {
-                        self.handles().store.pair(&entry).await;
-                        return Fetched::Download(download);
+                        self.handles().store.link_url_and_digest(&entry).await;
+                        return FetchOutcome::Download(download);
                     }
                     if download.was_refused_by_store() {
-                        return Fetched::Download(download);
+                        return FetchOutcome::Download(download);
                     }
-                    Fetched::Failed(Fault::internal("no mirror has the version that the metalink lists"))
+                    FetchOutcome::Failed(Fault::internal("no mirror has the version that the metalink lists"))
                 }
-                Fetched::Replaced(entry) => {
-                    self.handles().store.pair(&entry).await;
-                    return Fetched::Replaced(entry);
+                FetchOutcome::Replaced(entry) => {
+                    self.handles().store.link_url_and_digest(&entry).await;
+                    return FetchOutcome::Replaced(entry);
                 }
                 // The mirror has a version of the permitted length, but this node cannot store it.
-                passed @ Fetched::Unshared(_, StatusCode::OK) if self.handles().store.is_degraded() => return passed,
+                passed @ FetchOutcome::Unshared(_, StatusCode::OK) if self.handles().store.is_degraded() => {
+                    return passed;
+                }
                 other => other,
             };
             // An unreachable upstream has no older version either.
-            let is_over = !is_lacking(&fetched);
+            let is_over = !is_missing_upstream(&fetched);
             let fetched = lacking.get_or_insert(fetched);
             if is_over {
                 return fetched.clone();
             }
         }
-        lacking.unwrap_or_else(|| Fetched::Failed(Fault::internal("the metalink lists no acceptable version")))
+        lacking.unwrap_or_else(|| FetchOutcome::Failed(Fault::internal("the metalink lists no acceptable version")))
     }
 
     /// Fetches a file. If the file is a new version of top-level metadata, also fetches the files of its generation
     /// that clients use.
-    pub(super) async fn fetch_whole(&self, mut fetch: Fetch) -> Fetched {
+    pub(super) async fn fetch_whole(&self, mut fetch: FetchRequest) -> FetchOutcome {
         let fetched = self.fetcher.fetch_now(&mut fetch).await;
-        let Fetched::NextRoot(next) = &fetched else { return fetched };
-        let Some(next) = next.lock().take() else { return Fetched::Older };
+        let FetchOutcome::NextRoot(next) = &fetched else { return fetched };
+        let Some(next) = next.lock().take() else { return FetchOutcome::Older };
         self.switch(&fetch, *next).await
     }
 
     /// Downloads the top-level metadata `next` and switches to its generation.
-    async fn switch(&self, fetch: &Fetch, next: NextRoot) -> Fetched {
-        let NextRoot { mut download, from, mut permission } = next;
+    async fn switch(&self, fetch: &FetchRequest, next: NextRoot) -> FetchOutcome {
+        let NextRoot { mut download, from, mut lease } = next;
         // Use a temporary key so that the old version stays available. The new version is parsed once its generation is
         // cached.
         let key = KeyHash::of(format!("next {}", fetch.url).as_bytes());
-        download.plan = Plan { key, digest: fetch.wanted.digest().cloned(), ..download.plan };
-        (download.terms.hold_back, download.terms.on_complete, download.terms.pace) = (false, None, None);
+        download.plan = ObjectPlan { key, digest: fetch.expected.digest().cloned(), ..download.plan };
+        (download.options.hold_back, download.options.on_complete, download.options.throttle) = (false, None, None);
         // Another request may be switching to this generation already.
-        let (waiter, Some(leader)) = self.fetcher.enter_as(key, fetch) else { return Fetched::Older };
+        let (waiter, Some(leader)) = self.fetcher.enter_as(key, fetch) else { return FetchOutcome::Older };
         let (snapshots, old) = (self.clone(), fetch.clone());
         let work = async move { leader.finish(snapshots.store_or_pass_on(&old, &from, download).await) };
         let brought = tasks::alongside("fetch", Some(work.boxed()), waiter.unbounded());
         let fetched = match fetch.cached {
-            Some(_) => match tokio::time::timeout(PATIENCE, brought).await {
-                Ok(Fetched::Failed(fault)) => Fetched::Stale(fault),
+            Some(_) => match tokio::time::timeout(TIMEOUT, brought).await {
+                Ok(FetchOutcome::Failed(fault)) => FetchOutcome::Stale(fault),
                 Ok(fetched) => fetched,
-                Err(_) => Fetched::Older,
+                Err(_) => FetchOutcome::Older,
             },
             None => brought.await,
         };
-        permission.learned(fetch, &fetched);
+        lease.report_version(fetch, &fetched);
         fetched
     }
 
     /// Switches to new top-level metadata. If the store cannot take it, clients get it unstored, because they would
     /// otherwise see no updates for as long as the disk is full.
-    async fn store_or_pass_on(&self, fetch: &Fetch, from: &Holder, download: NewDownload) -> Fetched {
+    async fn store_or_pass_on(
+        &self,
+        fetch: &FetchRequest,
+        from: &MetadataSource,
+        download: NewDownload,
+    ) -> FetchOutcome {
         let (fault, unstored) = match self.fetcher.start(download) {
-            Ok(download) => match self.bring_in(fetch, from, &download).await {
+            Ok(download) => match self.fetch_generation(fetch, from, &download).await {
                 Ok(fetched) => return fetched,
                 Err(fault) => {
-                    let is_refused = download.was_refused_by_store() || could_not_be_kept(&fault);
-                    (fault, is_refused.then_some(Fetched::Download(download)))
+                    let is_refused = download.was_refused_by_store() || is_store_failure(&fault);
+                    (fault, is_refused.then_some(FetchOutcome::Download(download)))
                 }
             },
-            Err((fault, answer)) => (fault, answer.map(Fetched::unshared)),
+            Err((fault, response)) => (fault, response.map(FetchOutcome::unshared)),
         };
         // A signature can be verified only for stored metadata.
         match unstored.filter(|_| self.handles().options.keyring(&fetch.url).is_none()) {
@@ -138,17 +148,22 @@ impl Snapshots {
                 self.handles().options.generations.forget(&fetch.url);
                 fetched
             }
-            None => Fetched::Failed(fault),
+            None => FetchOutcome::Failed(fault),
         }
     }
 
-    async fn bring_in(&self, fetch: &Fetch, from: &Holder, download: &Arc<Download>) -> Result<Fetched, Fault> {
+    async fn fetch_generation(
+        &self,
+        fetch: &FetchRequest,
+        from: &MetadataSource,
+        download: &Arc<Download>,
+    ) -> Result<FetchOutcome, Fault> {
         let entry =
             download.stored().await.ok_or_else(|| Fault::internal("the new top-level metadata is incomplete"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
-                confirm_again(&self.handles().store, cached, &entry.head);
-                Ok(Fetched::Confirmed)
+                refresh_entry(&self.handles().store, cached, &entry.head);
+                Ok(FetchOutcome::Revalidated)
             }
             None => self.switch_to(fetch, from, &entry).await,
         };
@@ -156,10 +171,15 @@ impl Snapshots {
         switched
     }
 
-    async fn switch_to(&self, fetch: &Fetch, from: &Holder, entry: &Arc<Entry>) -> Result<Fetched, Fault> {
+    async fn switch_to(
+        &self,
+        fetch: &FetchRequest,
+        from: &MetadataSource,
+        entry: &Arc<Entry>,
+    ) -> Result<FetchOutcome, Fault> {
         let (url, generations) = (&fetch.url, &self.handles().options.generations);
-        self.bring_signature(fetch, from, entry).await?;
-        let place = root::place(url).ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
+        self.fetch_signed_root(fetch, from, entry).await?;
+        let place = root::locate(url).ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
         let blob = self.handles().store.open_blob(entry).await?;
         let read = tasks::blocking("read a root", move || root::read(place.kind, &root::bytes_of(blob.reader())?));
         // Metadata that cannot be parsed is served without these checks.
@@ -168,22 +188,28 @@ impl Snapshots {
             let outlasts = || fetch.sources.len() > 1 || self.fetcher.is_held_back(fetch, cached);
             if generations.is_older(url, &listing) && outlasts() {
                 tracing::info!(%url, "a mirror has an older generation");
-                return Ok(Fetched::Older);
+                return Ok(FetchOutcome::Older);
             }
-            if !self.is_whole_enough(fetch, from, cached, &listing).await {
-                return Ok(Fetched::Older);
+            if !self.fetch_required_files(fetch, from, cached, &listing).await {
+                return Ok(FetchOutcome::Older);
             }
         }
         // The checksums in the new metadata must be known before any client receives it.
-        self.fetcher.learn(url, entry).await;
+        self.fetcher.parse_metadata(url, entry).await;
         let gone = || Fault::internal("the new top-level metadata was removed from the cache during the update");
         let linked = self.handles().store.link(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
-        Ok(Fetched::Replaced(linked))
+        Ok(FetchOutcome::Replaced(linked))
     }
 
     /// Fetches the files of the next generation whose previous versions clients use. Returns whether the generation is
     /// complete enough to serve.
-    async fn is_whole_enough(&self, fetch: &Fetch, from: &Holder, cached: &Entry, next: &Listing) -> bool {
+    async fn fetch_required_files(
+        &self,
+        fetch: &FetchRequest,
+        from: &MetadataSource,
+        cached: &Entry,
+        next: &Listing,
+    ) -> bool {
         let (url, held_back) = (&fetch.url, &self.handles().held_back);
         let mut in_use = Vec::new();
         for (old, new) in self.handles().options.generations.parts(url, next) {
@@ -192,22 +218,26 @@ impl Snapshots {
             }
         }
         let bringing = in_use.into_iter().map(|new| async move {
-            let is_list = next.digests().any(|digest| *digest == new.promise.digest);
-            let limit = if is_list { Flaw::Unfinished } else { Flaw::Optional }.limit();
-            let brought = tokio::time::timeout(limit, self.bring_in_part(&new, next.by_hash, from)).await;
-            (new, is_list, brought)
+            let is_list = next.digests().any(|digest| *digest == new.checksum.digest);
+            let limit = if is_list { HoldBackReason::Unfinished } else { HoldBackReason::Optional }.limit();
+            let fetched = tokio::time::timeout(limit, self.fetch_required_file(&new, next.by_hash, from)).await;
+            (new, is_list, fetched)
         });
-        let mut bringing = stream::iter(bringing).buffer_unordered(PARTS_AT_ONCE);
+        let mut bringing = stream::iter(bringing).buffer_unordered(CONCURRENT_FILES_MAX);
         let mut lacks_any = false;
-        while let Some((new, is_list, brought)) = bringing.next().await {
-            let is_held_back = match brought {
+        while let Some((new, is_list, fetched)) = bringing.next().await {
+            let is_held_back = match fetched {
                 Ok(Ok(())) => continue,
-                Ok(Err(flaw)) => {
-                    let flaw = if is_list { flaw } else { Flaw::Optional };
+                Ok(Err(hold_back_reason)) => {
+                    let hold_back_reason = if is_list { hold_back_reason } else { HoldBackReason::Optional };
                     // A file that one generation lacks is likely to be missing from the next too, so the wait restarts
                     // only after a complete generation.
-                    let since = if flaw == Flaw::Unfinished { cached.confirmed_at() } else { Timestamp::default() };
-                    held_back.goes_on(fetch.key, flaw, since, self.handles().clock.now())
+                    let since = if hold_back_reason == HoldBackReason::Unfinished {
+                        cached.confirmed_at()
+                    } else {
+                        Timestamp::default()
+                    };
+                    held_back.should_hold_back(fetch.key, hold_back_reason, since, self.handles().clock.now())
                 }
                 // The download has already used up the hold-back time.
                 Err(_) => false,
@@ -220,21 +250,26 @@ impl Snapshots {
             lacks_any = true;
         }
         if !lacks_any {
-            held_back.forget(fetch.key, Flaw::Lacking);
-            held_back.forget(fetch.key, Flaw::Optional);
+            held_back.clear(fetch.key, HoldBackReason::Lacking);
+            held_back.clear(fetch.key, HoldBackReason::Optional);
         }
         true
     }
 
     /// Ensures that a listed file is available to clients, or returns the reason why it is not.
-    async fn bring_in_part(&self, listed: &Listed, is_by_hash: bool, from: &Holder) -> Result<(), Flaw> {
+    async fn fetch_required_file(
+        &self,
+        listed: &ListedFile,
+        is_by_hash: bool,
+        from: &MetadataSource,
+    ) -> Result<(), HoldBackReason> {
         let fetcher = &self.fetcher;
-        let wanted = classify(&listed.url).wanted().promised(&listed.promise);
+        let expected = classify(&listed.url).expected_content().with_checksum(&listed.checksum);
         // A peer that has the top-level metadata also has this file, even if the catalogue does not show that yet.
-        if let (Holder::Peer(peer), Some(key)) = (from, listed.promise.digest.content_key()) {
+        if let (MetadataSource::Peer(peer), Some(key)) = (from, listed.checksum.digest.content_key()) {
             fetcher.copy(key, *peer).await;
         }
-        if fetcher.handles().find(&listed.url, &wanted).await.is_some() {
+        if fetcher.handles().find(&listed.url, &expected).await.is_some() {
             return Ok(());
         }
         let mut named = self.handles().options.repos.resolve(&listed.url);
@@ -243,20 +278,20 @@ impl Snapshots {
             // URL.
             named.sources.splice(0..0, self.handles().options.repos.resolve(&hashed).sources);
         }
-        let flaw = match fetcher.fetch(Fetch::new(named, wanted.clone())).await.0 {
-            Fetched::Download(download) => {
+        let hold_back_reason = match fetcher.fetch(FetchRequest::new(named, expected.clone())).await.0 {
+            FetchOutcome::Download(download) => {
                 download.completed().await;
                 if download.was_refused_by_store() {
                     return Ok(());
                 }
-                Flaw::Unfinished
+                HoldBackReason::Unfinished
             }
             // Upstream has the file, and clients will get it unstored.
-            Fetched::Unshared(_, StatusCode::OK) if self.handles().store.is_degraded() => return Ok(()),
-            Fetched::Small(_) | Fetched::Unshared(..) => Flaw::Lacking,
-            _ => Flaw::Unfinished,
+            FetchOutcome::Unshared(_, StatusCode::OK) if self.handles().store.is_degraded() => return Ok(()),
+            FetchOutcome::Small(_) | FetchOutcome::Unshared(..) => HoldBackReason::Lacking,
+            _ => HoldBackReason::Unfinished,
         };
-        fetcher.handles().find(&listed.url, &wanted).await.map(|_| ()).ok_or(flaw)
+        fetcher.handles().find(&listed.url, &expected).await.map(|_| ()).ok_or(hold_back_reason)
     }
 }
 
@@ -264,10 +299,10 @@ impl Snapshots {
 ///
 /// A requested file is cached under its URL or its `by-hash` URL, whereas a prefetched file is cached only under its
 /// digest. A file therefore stops being prefetched once no client has requested it in any remembered generation.
-async fn is_in_use(store: &Store, listed: &Listed) -> bool {
+async fn is_in_use(store: &Store, listed: &ListedFile) -> bool {
     for url in [Some(&listed.url), by_hash(listed).as_ref()].into_iter().flatten() {
         let entry = store.lookup(url.key_hash()).await.unwrap_or_default();
-        if entry.is_some_and(|entry| entry.digest.as_ref() == Some(&listed.promise.digest)) {
+        if entry.is_some_and(|entry| entry.digest.as_ref() == Some(&listed.checksum.digest)) {
             return true;
         }
     }
@@ -275,19 +310,19 @@ async fn is_in_use(store: &Store, listed: &Listed) -> bool {
 }
 
 /// Returns the `by-hash` URL of a file on a Debian mirror.
-fn by_hash(listed: &Listed) -> Option<Url> {
-    Url::parse(&family::by_hash(listed.url.as_str(), &listed.promise.digest)).ok()
+fn by_hash(listed: &ListedFile) -> Option<Url> {
+    Url::parse(&family::by_hash(listed.url.as_str(), &listed.checksum.digest)).ok()
 }
 
 /// Returns whether the mirrors were reachable but did not have the requested version.
-fn is_lacking(fetched: &Fetched) -> bool {
+fn is_missing_upstream(fetched: &FetchOutcome) -> bool {
     use Cause::*;
     match fetched {
-        Fetched::Failed(fault) | Fetched::Stale(fault) => !matches!(
+        FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => !matches!(
             fault.cause,
-            NameNotFound { .. } | Refused { .. } | NoConnection { .. } | Tls { .. } | NoAnswer { .. }
+            NameNotFound { .. } | Refused { .. } | NoConnection { .. } | Tls { .. } | NoResponse { .. }
         ),
-        Fetched::Small(_) | Fetched::Unshared(..) => true,
+        FetchOutcome::Small(_) | FetchOutcome::Unshared(..) => true,
         _ => false,
     }
 }

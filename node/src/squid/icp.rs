@@ -41,7 +41,7 @@ pub enum Verdict {
 
 /// The reason why a datagram is dropped without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Refused {
+pub enum DropReason {
     /// The datagram is longer than [`LEN_MAX`].
     TooLong,
     /// The datagram uses an ICP version other than 2.
@@ -67,7 +67,7 @@ impl Verdict {
     }
 
     /// Returns the metric label for this result.
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Self::Hit => "hit",
             Self::Miss => "miss",
@@ -78,11 +78,11 @@ impl Verdict {
     }
 }
 
-impl Refused {
+impl DropReason {
     pub const ALL: [Self; 4] = [Self::TooLong, Self::Version, Self::Opcode, Self::Malformed];
 
     /// Returns the metric label for this reason.
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Self::TooLong => "too-long",
             Self::Version => "version",
@@ -96,35 +96,35 @@ impl Refused {
 ///
 /// # Errors
 /// Fails if the datagram is not a valid query. The caller must not respond to it.
-pub fn parse(datagram: &[u8]) -> Result<Query<'_>, Refused> {
+pub fn parse(datagram: &[u8]) -> Result<Query<'_>, DropReason> {
     if datagram.len() > LEN_MAX {
-        return Err(Refused::TooLong);
+        return Err(DropReason::TooLong);
     }
-    let (header, payload) = datagram.split_at_checked(HEADER_LEN).ok_or(Refused::Malformed)?;
-    let &[opcode, version, long, short, a, b, c, d, ..] = header else { return Err(Refused::Malformed) };
+    let (header, payload) = datagram.split_at_checked(HEADER_LEN).ok_or(DropReason::Malformed)?;
+    let &[opcode, version, long, short, a, b, c, d, ..] = header else { return Err(DropReason::Malformed) };
     if version != VERSION {
-        return Err(Refused::Version);
+        return Err(DropReason::Version);
     }
     if opcode != QUERY {
-        return Err(Refused::Opcode);
+        return Err(DropReason::Opcode);
     }
     if usize::from(u16::from_be_bytes([long, short])) != datagram.len() {
-        return Err(Refused::Malformed);
+        return Err(DropReason::Malformed);
     }
-    let text = payload.get(4..).and_then(|text| text.strip_suffix(b"\0")).ok_or(Refused::Malformed)?;
+    let text = payload.get(4..).and_then(|text| text.strip_suffix(b"\0")).ok_or(DropReason::Malformed)?;
     match std::str::from_utf8(text) {
         Ok(url) if !url.contains('\0') => Ok(Query { number: u32::from_be_bytes([a, b, c, d]), url }),
-        _ => Err(Refused::Malformed),
+        _ => Err(DropReason::Malformed),
     }
 }
 
 /// Encodes the response to `query`.
-pub fn answer(query: &Query<'_>, verdict: Verdict) -> Vec<u8> {
+pub fn encode_response(query: &Query<'_>, verdict: Verdict) -> Vec<u8> {
     datagram(verdict.opcode(), query.number, &[], query.url)
 }
 
 /// Encodes a query. Only tests use this.
-pub fn question(query: &Query<'_>) -> Vec<u8> {
+pub fn encode_query(query: &Query<'_>) -> Vec<u8> {
     datagram(QUERY, query.number, &[0; 4], query.url)
 }
 
@@ -151,7 +151,7 @@ mod tests {
     const URL: &str = "http://example.org/a.rpm";
 
     fn query() -> Vec<u8> {
-        question(&Query { number: 0x0102_0304, url: URL })
+        encode_query(&Query { number: 0x0102_0304, url: URL })
     }
 
     /// Squid's queries include a requester address and option flags, both of which the node ignores.
@@ -160,7 +160,7 @@ mod tests {
         let mut bytes = b"\x01\x02\x00\x2c\x00\x00\x00\x07\x40\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00".to_vec();
         bytes.extend(b"\xc0\x00\x02\x01http://example.org/\0");
         assert_eq!(parse(&bytes), Ok(Query { number: 7, url: "http://example.org/" }));
-        let answered = answer(&parse(&bytes).unwrap(), Verdict::Hit);
+        let answered = encode_response(&parse(&bytes).unwrap(), Verdict::Hit);
         let expected = b"\x02\x02\x00\x28\x00\x00\x00\x07\0\0\0\0\0\0\0\0\0\0\0\0http://example.org/\0";
         assert_eq!(answered, expected);
     }
@@ -176,39 +176,39 @@ mod tests {
         let mut longer = query();
         longer.push(0);
         for (bytes, why) in [
-            (Vec::new(), Refused::Malformed),
-            (query()[..19].to_vec(), Refused::Malformed),
-            (changed(1, 3), Refused::Version),
-            (changed(0, 2), Refused::Opcode),
-            (changed(0, 0), Refused::Opcode),
-            (changed(0, 10), Refused::Opcode),
-            (changed(3, 1), Refused::Malformed),
-            (changed(48, b'x'), Refused::Malformed),
-            (changed(30, 0), Refused::Malformed),
-            (changed(30, 0xff), Refused::Malformed),
-            (longer, Refused::Malformed),
-            (vec![1; LEN_MAX + 1], Refused::TooLong),
+            (Vec::new(), DropReason::Malformed),
+            (query()[..19].to_vec(), DropReason::Malformed),
+            (changed(1, 3), DropReason::Version),
+            (changed(0, 2), DropReason::Opcode),
+            (changed(0, 0), DropReason::Opcode),
+            (changed(0, 10), DropReason::Opcode),
+            (changed(3, 1), DropReason::Malformed),
+            (changed(48, b'x'), DropReason::Malformed),
+            (changed(30, 0), DropReason::Malformed),
+            (changed(30, 0xff), DropReason::Malformed),
+            (longer, DropReason::Malformed),
+            (vec![1; LEN_MAX + 1], DropReason::TooLong),
         ] {
             assert_eq!(parse(&bytes), Err(why), "{bytes:02x?}");
         }
         let long = "a".repeat(LEN_MAX - HEADER_LEN - 5);
-        assert!(parse(&question(&Query { number: 1, url: &long })).is_ok());
-        assert_eq!(parse(&question(&Query { number: 1, url: &format!("{long}a") })), Err(Refused::TooLong));
+        assert!(parse(&encode_query(&Query { number: 1, url: &long })).is_ok());
+        assert_eq!(parse(&encode_query(&Query { number: 1, url: &format!("{long}a") })), Err(DropReason::TooLong));
     }
 
     proptest! {
         #[test]
         fn response_is_shorter_than_query_and_never_parses_as_one(number: u32, url in "[ -~]{0,80}") {
-            let asked = question(&Query { number, url: &url });
-            let query = parse(&asked).unwrap();
+            let encoded = encode_query(&Query { number, url: &url });
+            let query = parse(&encoded).unwrap();
             prop_assert_eq!((query.number, query.url), (number, &*url));
             for verdict in Verdict::ALL {
-                let answered = answer(&query, verdict);
-                prop_assert!(answered.len() < asked.len());
+                let answered = encode_response(&query, verdict);
+                prop_assert!(answered.len() < encoded.len());
                 prop_assert_eq!(answered[0], verdict.opcode());
                 prop_assert_eq!(usize::from(u16::from_be_bytes([answered[2], answered[3]])), answered.len());
                 prop_assert_eq!(&answered[4..8], &number.to_be_bytes());
-                prop_assert_eq!(parse(&answered), Err(Refused::Opcode));
+                prop_assert_eq!(parse(&answered), Err(DropReason::Opcode));
             }
         }
 

@@ -30,7 +30,7 @@ pub struct Line<'a> {
 
 /// A helper program's response to Squid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reply<'a> {
+pub enum HelperResponse<'a> {
     /// Squid leaves the request unchanged. This is sent as `ERR`, but it does not indicate a failure.
     Unchanged,
     /// Squid fetches this URL instead, without telling the client.
@@ -43,7 +43,7 @@ pub enum Reply<'a> {
 
 /// Splits a byte stream into lines of at most `LEN_MAX` bytes.
 #[derive(Debug, Default)]
-pub struct Splitter {
+pub struct LineSplitter {
     begun: Vec<u8>,
     /// Whether the current line has exceeded `LEN_MAX`, so that the rest of it is being discarded.
     skipping: bool,
@@ -51,19 +51,19 @@ pub struct Splitter {
 
 /// A line without its terminator. An overlong line is truncated to `LEN_MAX` bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cut<'a> {
+pub enum SplitLine<'a> {
     Whole(&'a [u8]),
     TooLong(&'a [u8]),
 }
 
-impl Splitter {
+impl LineSplitter {
     /// Processes the next chunk of input and calls `each` for every line that it completes.
-    pub fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(Cut<'_>)) {
+    pub fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(SplitLine<'_>)) {
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
             self.keep(&bytes[..end]);
             bytes = &bytes[end + 1..];
             let line = self.begun.strip_suffix(b"\r").unwrap_or(&self.begun);
-            each(if self.skipping { Cut::TooLong(line) } else { Cut::Whole(line) });
+            each(if self.skipping { SplitLine::TooLong(line) } else { SplitLine::Whole(line) });
             self.begun.clear();
             self.skipping = false;
         }
@@ -101,16 +101,16 @@ fn is_channel(word: &str) -> bool {
 }
 
 /// Appends a response line to `out`.
-pub fn write(out: &mut Vec<u8>, channel: Option<&str>, reply: Reply<'_>) {
+pub fn write(out: &mut Vec<u8>, channel: Option<&str>, reply: HelperResponse<'_>) {
     if let Some(channel) = channel {
         out.extend(channel.as_bytes());
         out.push(b' ');
     }
     match reply {
-        Reply::Unchanged => out.extend(b"ERR"),
-        Reply::Rewrite(url) => quoted(out, "OK rewrite-url", url),
-        Reply::Redirect(url) => quoted(out, "OK status=302 url", url),
-        Reply::StoreId(id) => quoted(out, "OK store-id", id),
+        HelperResponse::Unchanged => out.extend(b"ERR"),
+        HelperResponse::Rewrite(url) => quoted(out, "OK rewrite-url", url),
+        HelperResponse::Redirect(url) => quoted(out, "OK status=302 url", url),
+        HelperResponse::StoreId(id) => quoted(out, "OK store-id", id),
     }
     out.push(b'\n');
 }
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn answer(channel: Option<&str>, reply: Reply<'_>) -> String {
+    fn answer(channel: Option<&str>, reply: HelperResponse<'_>) -> String {
         let mut out = Vec::new();
         write(&mut out, channel, reply);
         String::from_utf8(out).unwrap()
@@ -183,23 +183,23 @@ mod tests {
 
     #[test]
     fn responses_are_quoted_and_keep_percent_escapes() {
-        assert_eq!(answer(None, Reply::Unchanged), "ERR\n");
+        assert_eq!(answer(None, HelperResponse::Unchanged), "ERR\n");
         assert_eq!(
-            answer(Some("3"), Reply::Rewrite("http://a/%2b\"\\\n")),
+            answer(Some("3"), HelperResponse::Rewrite("http://a/%2b\"\\\n")),
             "3 OK rewrite-url=\"http://a/%2b\\\"\\\\\"\n"
         );
-        assert_eq!(answer(Some("3"), Reply::Redirect("http://a/")), "3 OK status=302 url=\"http://a/\"\n");
-        assert_eq!(answer(None, Reply::StoreId("http://a/")), "OK store-id=\"http://a/\"\n");
+        assert_eq!(answer(Some("3"), HelperResponse::Redirect("http://a/")), "3 OK status=302 url=\"http://a/\"\n");
+        assert_eq!(answer(None, HelperResponse::StoreId("http://a/")), "OK store-id=\"http://a/\"\n");
     }
 
-    /// Feeds `pieces` to a `Splitter` and returns each line with a flag that is false if it was truncated.
+    /// Feeds `pieces` to a `LineSplitter` and returns each line with a flag that is false if it was truncated.
     fn cut(pieces: &[&[u8]]) -> Vec<(bool, Vec<u8>)> {
-        let (mut splitter, mut lines) = (Splitter::default(), Vec::new());
+        let (mut splitter, mut lines) = (LineSplitter::default(), Vec::new());
         for piece in pieces {
             splitter.push(piece, |line| {
                 lines.push(match line {
-                    Cut::Whole(line) => (true, line.to_vec()),
-                    Cut::TooLong(line) => (false, line.to_vec()),
+                    SplitLine::Whole(line) => (true, line.to_vec()),
+                    SplitLine::TooLong(line) => (false, line.to_vec()),
                 });
             });
         }
@@ -233,7 +233,7 @@ mod tests {
         /// Decodes the value as Squid does, where a backslash escapes the next character.
         #[test]
         fn quoted_value_round_trips_through_squid_unescaping(value in "[!-~]{0,40}") {
-            let line = answer(Some("5"), Reply::StoreId(&value));
+            let line = answer(Some("5"), HelperResponse::StoreId(&value));
             let text = line.strip_prefix("5 OK store-id=\"").unwrap().strip_suffix("\"\n").unwrap();
             let (mut read, mut letters) = (String::new(), text.chars());
             while let Some(letter) = letters.next() {

@@ -10,13 +10,13 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, watch};
 
 use super::icp::{self, Verdict};
-use super::socket::{AnsweringSocket, Asker, BUFFER_BYTES as READ_BYTES};
-use crate::config::{self, Other};
+use super::socket::{BUFFER_BYTES as READ_BYTES, QuerySender, ReplySocket};
+use crate::config::{self, OtherContent};
 use crate::content::Url;
 use crate::family::classify;
 use crate::os::{net, tasks};
 use crate::proxy::Proxy;
-use crate::repository::Configured;
+use crate::repository::KnownRepositories;
 use crate::telemetry::Telemetry;
 
 /// Maximum number of concurrent lookups. Further queries immediately get `Verdict::MissNoFetch`.
@@ -24,7 +24,7 @@ const LOOKUPS_MAX: usize = 256;
 
 /// Timeout for a lookup, after which it counts as a miss. Squid waits about two seconds at most, and its client waits
 /// too.
-const PATIENCE: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The socket buffer size for datagrams that are waiting to be processed, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -32,13 +32,13 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// The ICP server, which tells Squid whether the site has a URL cached.
 pub struct Responder {
     pub proxy: Proxy,
-    pub repos: Arc<Configured>,
+    pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
     /// How the node handles requests that are not for repository content.
-    pub other: Other,
+    pub other: OtherContent,
     pub telemetry: Arc<Telemetry>,
     /// Returns whether this node is about to stop, in which case Squid should not send it cache misses.
-    pub is_leaving: Box<dyn Fn() -> bool + Send + Sync>,
+    pub is_draining: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 /// Binds the UDP socket for ICP. This must be called within a Tokio runtime.
@@ -54,7 +54,7 @@ pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
 impl Responder {
     /// Responds to queries until `stop` becomes true.
     pub async fn serve(self: Arc<Self>, socket: UdpSocket, mut stop: watch::Receiver<bool>) {
-        let socket = match AnsweringSocket::new(socket) {
+        let socket = match ReplySocket::new(socket) {
             Ok(socket) => Arc::new(socket),
             Err(error) => {
                 return tracing::error!(%error, "ICP is disabled because this system does not report the destination address of UDP packets");
@@ -67,8 +67,8 @@ impl Responder {
                 _ = stop.wait_for(|stop| *stop) => return,
             };
             match received {
-                Ok((asker, datagrams)) => {
-                    datagrams.for_each(|datagram| self.received(&socket, &lookups, datagram, asker));
+                Ok((requester, datagrams)) => {
+                    datagrams.for_each(|datagram| self.received(&socket, &lookups, datagram, requester));
                 }
                 Err(error) => {
                     // A rejected response shows up as a socket error. Pause briefly so that a broken socket cannot
@@ -82,45 +82,45 @@ impl Responder {
 
     fn received(
         self: &Arc<Self>,
-        socket: &Arc<AnsweringSocket>,
+        socket: &Arc<ReplySocket>,
         lookups: &Arc<Semaphore>,
         datagram: &[u8],
-        asker: Asker,
+        requester: QuerySender,
     ) {
         let query = match icp::parse(datagram) {
             Ok(query) => query,
-            Err(why) => return self.telemetry.icp_refused(why.word()),
+            Err(why) => return self.telemetry.icp_refused(why.label()),
         };
-        let address = asker.address.ip().to_canonical();
+        let address = requester.address.ip().to_canonical();
         let permitted = self.clients.permits(address);
         let url = Url::parse(query.url);
         let (url, permit) = match (permitted, url, lookups.clone().try_acquire_owned()) {
-            (false, ..) => return self.send_answer(socket, &query, Verdict::Denied, asker),
-            (_, Err(_), _) => return self.send_answer(socket, &query, Verdict::Error, asker),
-            (.., Err(_)) => return self.send_answer(socket, &query, Verdict::MissNoFetch, asker),
+            (false, ..) => return self.send_response(socket, &query, Verdict::Denied, requester),
+            (_, Err(_), _) => return self.send_response(socket, &query, Verdict::Error, requester),
+            (.., Err(_)) => return self.send_response(socket, &query, Verdict::MissNoFetch, requester),
             (_, Ok(url), Ok(permit)) => (url, permit),
         };
         let (responder, socket, number, text) = (self.clone(), socket.clone(), query.number, query.url.to_owned());
         tasks::spawn("icp", async move {
             let verdict = responder.verdict(&url).await;
-            responder.send_answer(&socket, &icp::Query { number, url: &text }, verdict, asker);
+            responder.send_response(&socket, &icp::Query { number, url: &text }, verdict, requester);
             drop(permit);
         });
     }
 
     async fn verdict(&self, url: &Url) -> Verdict {
         let key = self.repos.resolve(url).key;
-        let is_kept = classify(&key).class.is_ours() || self.other == Other::Rfc9111;
-        let has = async { tokio::time::timeout(PATIENCE, self.proxy.has(&key)).await.unwrap_or(false) };
+        let is_kept = classify(&key).class.is_repository_content() || self.other == OtherContent::Rfc9111;
+        let has = async { tokio::time::timeout(TIMEOUT, self.proxy.has(&key)).await.unwrap_or(false) };
         match is_kept && has.await {
             true => Verdict::Hit,
-            false if is_kept && !(self.is_leaving)() => Verdict::Miss,
+            false if is_kept && !(self.is_draining)() => Verdict::Miss,
             false => Verdict::MissNoFetch,
         }
     }
 
-    fn send_answer(&self, socket: &AnsweringSocket, query: &icp::Query<'_>, verdict: Verdict, to: Asker) {
-        self.telemetry.icp_answered(verdict.word());
-        socket.answer(to, &icp::answer(query, verdict));
+    fn send_response(&self, socket: &ReplySocket, query: &icp::Query<'_>, verdict: Verdict, to: QuerySender) {
+        self.telemetry.icp_responded(verdict.label());
+        socket.respond(to, &icp::encode_response(query, verdict));
     }
 }

@@ -9,7 +9,7 @@ use super::lines::Line;
 use crate::content::Url;
 use crate::family::classify;
 
-/// Maximum number of clients that `Returned` tracks. An evicted client is redirected to a node once more.
+/// Maximum number of clients that `ProxiedClients` tracks. An evicted client is redirected to a node once more.
 const CLIENTS_MAX: usize = 16 * 1024;
 
 /// The nodes that are currently available for requests.
@@ -36,34 +36,37 @@ impl Nodes {
         // Leave HTTPS alone. When Squid decrypts TLS, it is already connected to the server and cannot use another one.
         let url = Url::parse(line.url).ok().filter(|url| reads && !url.is_https())?;
         // Rewriting a request that comes from a node or is already addressed to one would create a proxy loop.
-        if self.0.iter().any(|node| node.asks(line)) || self.are_at(&url) || !classify(&url).class.is_ours() {
+        if self.0.iter().any(|node| node.asks(line))
+            || self.has_address(&url)
+            || !classify(&url).class.is_repository_content()
+        {
             return None;
         }
         let node = self.0.iter().max_by_key(|node| weight(node, &url))?;
         Some(mirror_path(&node.address, &url))
     }
 
-    fn are_at(&self, url: &Url) -> bool {
+    fn has_address(&self, url: &Url) -> bool {
         self.0.iter().any(|node| node.address == url.authority())
     }
 }
 
 /// Tracks clients that followed a redirect to a node through Squid again. They use Squid as their proxy for everything,
 /// so redirects would double their requests. Squid fetches from the nodes on their behalf instead.
-pub struct Returned(Cache<IpAddr, ()>);
+pub struct ProxiedClients(Cache<IpAddr, ()>);
 
-impl Default for Returned {
+impl Default for ProxiedClients {
     fn default() -> Self {
         Self(Cache::new(CLIENTS_MAX))
     }
 }
 
-impl Returned {
+impl ProxiedClients {
     /// Returns whether the client reaches nodes through Squid. If this request is addressed to a node, the client is
     /// recorded first.
     pub fn includes(&self, line: &Line<'_>, nodes: &Nodes) -> bool {
         let Some(client) = line.client else { return false };
-        if Url::parse(line.url).is_ok_and(|url| nodes.are_at(&url)) {
+        if Url::parse(line.url).is_ok_and(|url| nodes.has_address(&url)) {
             self.0.insert(client, ());
         }
         self.0.get(&client).is_some()
@@ -132,7 +135,7 @@ mod tests {
 
     #[test]
     fn client_that_reaches_a_node_through_squid_is_remembered() {
-        let (node, returned) = (nodes(&["192.0.2.1:3142"]), Returned::default());
+        let (node, returned) = (nodes(&["192.0.2.1:3142"]), ProxiedClients::default());
         for (line, expected) in [
             ("http://example.org/a.rpm 192.0.2.7/- - GET", false),
             ("http://192.0.2.1:3142/example.org/a.rpm 192.0.2.7/- - GET", true),
@@ -150,11 +153,12 @@ mod tests {
         for text in ["http://example.org/a.rpm?b", "http://mirror/x.apk", "http://[2001:db8::1]:81/a.rpm"] {
             let made = rewritten(&node, text).unwrap();
             let path = made.strip_prefix("http://192.0.2.1:3142").unwrap();
-            let fields = [(http::header::HOST, http::HeaderValue::from_static("192.0.2.1:3142"))].into_iter().collect();
+            let headers =
+                [(http::header::HOST, http::HeaderValue::from_static("192.0.2.1:3142"))].into_iter().collect();
             let target = parse_target(
                 &http::Method::GET,
                 &path.parse().unwrap(),
-                &fields,
+                &headers,
                 |name| name == "mirror",
                 |_| false,
                 None,

@@ -13,19 +13,19 @@ use tokio::net::UdpSocket;
 pub(super) const BUFFER_BYTES: usize = 1 << 16;
 
 /// A UDP socket that sends each response from the address that the query was sent to.
-pub(super) struct AnsweringSocket {
+pub(super) struct ReplySocket {
     socket: UdpSocket,
     state: UdpSocketState,
 }
 
 /// The sender of a query, and the local address that the query was sent to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asker {
+pub(super) struct QuerySender {
     pub(super) address: SocketAddr,
-    asked: Option<IpAddr>,
+    local: Option<IpAddr>,
 }
 
-impl AnsweringSocket {
+impl ReplySocket {
     pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         // `UdpSocketState` disables IP fragmentation for QUIC. Enable it again, because responses with long URLs need
@@ -38,21 +38,26 @@ impl AnsweringSocket {
     pub(super) async fn receive<'b>(
         &self,
         buffer: &'b mut [u8],
-    ) -> io::Result<(Asker, impl Iterator<Item = &'b [u8]> + use<'b>)> {
+    ) -> io::Result<(QuerySender, impl Iterator<Item = &'b [u8]> + use<'b>)> {
         let mut meta = [RecvMeta::default()];
         let receive = || self.state.recv((&self.socket).into(), &mut [IoSliceMut::new(&mut *buffer)], &mut meta);
         self.socket.async_io(Interest::READABLE, receive).await?;
         let [RecvMeta { addr, len, stride, dst_ip, .. }] = meta;
-        let asker = Asker { address: addr, asked: dst_ip };
+        let requester = QuerySender { address: addr, local: dst_ip };
         let received = &buffer[..len];
         let empty = received.is_empty().then_some(received);
-        Ok((asker, received.chunks(stride.max(1)).chain(empty)))
+        Ok((requester, received.chunks(stride.max(1)).chain(empty)))
     }
 
     /// Sends a response. If the send buffer is full, the response is dropped, which is acceptable for UDP.
-    pub(super) fn answer(&self, asker: Asker, contents: &[u8]) {
-        let transmit =
-            Transmit { destination: asker.address, ecn: None, contents, segment_size: None, src_ip: asker.asked };
+    pub(super) fn respond(&self, requester: QuerySender, contents: &[u8]) {
+        let transmit = Transmit {
+            destination: requester.address,
+            ecn: None,
+            contents,
+            segment_size: None,
+            src_ip: requester.local,
+        };
         let _ = self.socket.try_io(Interest::WRITABLE, || self.state.try_send((&self.socket).into(), &transmit));
     }
 }

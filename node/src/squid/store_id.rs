@@ -9,38 +9,40 @@ use http::{HeaderMap, Method};
 use crate::content::Url;
 use crate::family::{Class, classify};
 use crate::os::tasks;
-use crate::proxy::{Asked, Proxy};
-use crate::repository::{Configured, Generations, Named};
+use crate::proxy::{ClientRequest, Proxy};
+use crate::repository::{Generations, KnownRepositories, ResolvedUrl};
 
 /// The prefix of digest-based store IDs. The host cannot exist (RFC 2606 section 2), so these IDs never collide with
 /// real URLs.
-const NOWHERE: &str = "http://store-id.imirror.invalid";
+const DIGEST_ID_PREFIX: &str = "http://store-id.imirror.invalid";
 
 /// Fetches, in the background, the metadata that a Squid client is requesting. The node needs it to determine which
 /// packages are identical.
-pub fn read_metadata(proxy: &Proxy, repos: &Configured, url: &Url) {
+pub fn read_metadata(proxy: &Proxy, repos: &KnownRepositories, url: &Url) {
     if !matches!(classify(url).class, Class::MutableMetadata | Class::ImmutableMetadata) {
         return;
     }
-    let Named { key, sources } = repos.resolve(url);
-    let (method, fields) = (Method::GET, HeaderMap::new());
-    let asked = Asked { method, url: url.clone(), key, sources, fields, line: None, client: None };
+    let ResolvedUrl { key, sources } = repos.resolve(url);
+    let (method, headers) = (Method::GET, HeaderMap::new());
+    let request = ClientRequest { method, url: url.clone(), key, sources, headers, line: None, client: None };
     let proxy = proxy.clone();
     // Dropping the response does not cancel the download.
-    tasks::spawn("metadata for Squid", async move { drop(proxy.answer(asked, None).await) });
+    tasks::spawn("metadata for Squid", async move { drop(proxy.handle(request, None).await) });
 }
 
 /// Returns the store ID for `url`, or `None` if Squid should use the URL itself.
-pub fn name_of(repos: &Configured, generations: &Generations, url: &Url) -> Option<String> {
+pub fn store_id(repos: &KnownRepositories, generations: &Generations, url: &Url) -> Option<String> {
     let key = repos.resolve(url).key;
     let classified = classify(&key);
-    if !matches!(classified.class, Class::Package | Class::ImmutableMetadata) || classified.wanted().may_change() {
+    if !matches!(classified.class, Class::Package | Class::ImmutableMetadata)
+        || classified.expected_content().may_change()
+    {
         return None;
     }
-    let digest = classified.digest.or_else(|| Some(generations.current(&key)?.digest));
+    let digest = classified.digest.or_else(|| Some(generations.current_checksum(&key)?.digest));
     let strong = digest.filter(|digest| digest.content_key().is_some());
     match strong {
-        Some(digest) => Some(format!("{NOWHERE}/{}", digest.to_string().replacen(':', "/", 1))),
+        Some(digest) => Some(format!("{DIGEST_ID_PREFIX}/{}", digest.to_string().replacen(':', "/", 1))),
         None => (key != *url).then(|| key.to_string()),
     }
 }
@@ -56,8 +58,8 @@ mod tests {
     fn named(url: &str) -> Option<String> {
         let upstreams = vec!["http://one.example.org/pub/lab".into(), "http://two.example.org/lab".into()];
         let lab = Repo { upstreams, metalink: None, keyring: None };
-        let repos = Configured::new(&BTreeMap::from([("lab".to_owned(), lab)])).unwrap();
-        name_of(&repos, &Generations::default(), &Url::parse(url).unwrap())
+        let repos = KnownRepositories::new(&BTreeMap::from([("lab".to_owned(), lab)])).unwrap();
+        store_id(&repos, &Generations::default(), &Url::parse(url).unwrap())
     }
 
     #[test]
@@ -85,7 +87,7 @@ mod tests {
             format!("http://a.example.org/x/repodata/{SHA256}-primary.xml.zst"),
             format!("http://b.example.org/dists/stable/main/binary-amd64/by-hash/SHA256/{SHA256}"),
         ] {
-            assert_eq!(named(&url), Some(format!("{NOWHERE}/sha256/{SHA256}")));
+            assert_eq!(named(&url), Some(format!("{DIGEST_ID_PREFIX}/sha256/{SHA256}")));
         }
         let weak = "http://a.example.org/dists/stable/by-hash/MD5Sum/0123456789abcdef0123456789abcdef";
         assert_eq!(named(weak), None, "anybody can make two contents of one");

@@ -7,7 +7,7 @@ use crate::os::clock::Timestamp;
 
 /// The action that the caller should take next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Act {
+pub enum Action {
     Nothing,
     /// Write this text to the file, and then reconfigure Squid.
     Write(String),
@@ -17,39 +17,39 @@ pub enum Act {
 
 /// A state machine that keeps Squid's configuration snippet up to date with as few reloads as possible.
 #[derive(Debug)]
-pub struct Watch {
+pub struct SnippetWatcher {
     /// The minimum time between reloads. The file must also have been outdated for this long, so that a node's restart
     /// causes no reload.
-    every: Duration,
+    interval: Duration,
     written: Option<String>,
     /// Whether the file has changed since Squid last loaded it.
     unread: bool,
     tried_at: Option<Timestamp>,
-    wrong_since: Option<Timestamp>,
+    outdated_since: Option<Timestamp>,
 }
 
-impl Watch {
+impl SnippetWatcher {
     /// Creates the state machine. `written` is the file's current content, or `None` if the file does not exist.
     pub fn new(every: Duration, written: Option<String>) -> Self {
-        Self { every, written, unread: false, tried_at: None, wrong_since: None }
+        Self { interval: every, written, unread: false, tried_at: None, outdated_since: None }
     }
 
     /// Returns the next action, given the snippet that the node currently generates. `wanted` is `None` if the node did
     /// not respond, in which case the existing file is kept.
-    pub fn looked(&mut self, now: Timestamp, wanted: Option<String>) -> Act {
+    pub fn next_action(&mut self, now: Timestamp, wanted: Option<String>) -> Action {
         let Some(wanted) = wanted.filter(|wanted| self.written.as_ref() != Some(wanted)) else {
-            self.wrong_since = None;
+            self.outdated_since = None;
             return self.again(now);
         };
-        let since = *self.wrong_since.get_or_insert(now);
+        let since = *self.outdated_since.get_or_insert(now);
         // Write the first version immediately, because Squid cannot start without the file.
-        let is_due = self.written.is_none() || now.since(since) >= self.every && self.may_try(now);
-        if is_due { Act::Write(wanted) } else { self.again(now) }
+        let is_due = self.written.is_none() || now.since(since) >= self.interval && self.may_try(now);
+        if is_due { Action::Write(wanted) } else { self.again(now) }
     }
 
     /// Records that `text` has been written to the file.
     pub fn wrote(&mut self, text: String) {
-        (self.written, self.unread, self.wrong_since) = (Some(text), true, None);
+        (self.written, self.unread, self.outdated_since) = (Some(text), true, None);
     }
 
     /// Records an attempt to reconfigure Squid. `read` is true if Squid loaded the file.
@@ -57,12 +57,12 @@ impl Watch {
         (self.unread, self.tried_at) = (!read, Some(now));
     }
 
-    fn again(&self, now: Timestamp) -> Act {
-        if self.unread && self.may_try(now) { Act::Reconfigure } else { Act::Nothing }
+    fn again(&self, now: Timestamp) -> Action {
+        if self.unread && self.may_try(now) { Action::Reconfigure } else { Action::Nothing }
     }
 
     fn may_try(&self, now: Timestamp) -> bool {
-        self.tried_at.is_none_or(|then| now.since(then) >= self.every)
+        self.tried_at.is_none_or(|then| now.since(then) >= self.interval)
     }
 }
 
@@ -70,26 +70,26 @@ impl Watch {
 mod tests {
     use super::*;
 
-    /// Calls `looked` once per simulated second and returns each resulting action with its time in seconds.
-    fn run(watch: &mut Watch, from: u64, looks: &[Option<&str>], squid_reads: bool) -> Vec<(u64, String)> {
+    /// Calls `next_action` once per simulated second and returns each resulting action with its time in seconds.
+    fn run(watch: &mut SnippetWatcher, from: u64, looks: &[Option<&str>], squid_reads: bool) -> Vec<(u64, String)> {
         let mut done = Vec::new();
         for (second, wanted) in (from..).zip(looks) {
             let now = Timestamp(second * 1000);
-            match watch.looked(now, wanted.map(ToOwned::to_owned)) {
-                Act::Nothing => continue,
-                Act::Write(text) => {
+            match watch.next_action(now, wanted.map(ToOwned::to_owned)) {
+                Action::Nothing => continue,
+                Action::Write(text) => {
                     done.push((second, text.clone()));
                     watch.wrote(text);
                 }
-                Act::Reconfigure => done.push((second, "again".into())),
+                Action::Reconfigure => done.push((second, "again".into())),
             }
             watch.reconfigured(now, squid_reads);
         }
         done
     }
 
-    fn watch(written: Option<&str>) -> Watch {
-        Watch::new(Duration::from_secs(60), written.map(ToOwned::to_owned))
+    fn watch(written: Option<&str>) -> SnippetWatcher {
+        SnippetWatcher::new(Duration::from_secs(60), written.map(ToOwned::to_owned))
     }
 
     #[test]

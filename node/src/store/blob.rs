@@ -22,7 +22,7 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::mapping::Mapping;
 use crate::os::tasks;
-use mapped::{LOOK_AGAIN, Mapped, SMALL, Stamp};
+use mapped::{FileStamp, MappedFile, RESTAT_INTERVAL, SMALL};
 use values::load_values;
 
 pub(super) use values::hash_file;
@@ -50,7 +50,7 @@ pub struct Blob {
 
 /// The location of verified bytes that can be sent without blocking.
 #[derive(Debug, Clone, Copy)]
-pub enum Ready<'a> {
+pub enum ReadyBytes<'a> {
     Memory(&'a Bytes),
     File(&'a Arc<Mapping>),
 }
@@ -58,7 +58,7 @@ pub enum Ready<'a> {
 #[derive(Debug)]
 enum Content {
     Memory(Bytes),
-    File(Box<Mapped>),
+    File(Box<MappedFile>),
 }
 
 impl Blob {
@@ -73,7 +73,7 @@ impl Blob {
         let corrupt = || corrupt(&entry.object);
         let unreadable = |e| unreadable(&entry.object, &e);
         let file = files::open_plain(&path).map_err(unreadable)?;
-        let stamp = Stamp::of(&file).map_err(unreadable)?;
+        let stamp = FileStamp::of(&file).map_err(unreadable)?;
         if stamp.size != entry.size {
             return Err(corrupt());
         }
@@ -86,8 +86,8 @@ impl Blob {
             Content::Memory(bytes.into())
         } else {
             let values = load_values(files, entry, &file).ok_or_else(corrupt)?;
-            let mapping = Mapping::if_possible(file, entry.size).map_err(unreadable)?;
-            Content::File(Box::new(Mapped::new(mapping, stamp, values)))
+            let mapping = Mapping::new_or_unmapped(file, entry.size).map_err(unreadable)?;
+            Content::File(Box::new(MappedFile::new(mapping, stamp, values)))
         };
         Ok(Self::of(entry.object, entry.size, content, clock))
     }
@@ -105,9 +105,9 @@ impl Blob {
             mapping.file().read_exact_at(&mut bytes, 0).ok()?;
             (blake3::hash(&bytes).as_bytes() == &object.0).then_some(Content::Memory(bytes.into()))?
         } else {
-            let mapped = Mapped::new(mapping.clone(), Stamp::of(mapping.file()).ok()?, values);
+            let mapped = MappedFile::new(mapping.clone(), FileStamp::of(mapping.file()).ok()?, values);
             mapped.all_checked.store(true, Ordering::Release);
-            mapped.looked_at.store(clock.now().0, Ordering::Relaxed);
+            mapped.checked_at.store(clock.now().0, Ordering::Relaxed);
             Content::File(Box::new(mapped))
         };
         Some(Self::of(object, len, content, clock))
@@ -159,27 +159,27 @@ impl Blob {
     /// Returns the bytes in `range` if they are verified and in memory. Never waits for the disk.
     pub fn ready(&self, range: Range<u64>, now: Timestamp) -> Option<Bytes> {
         match self.ready_in(&range, now)? {
-            Ready::Memory(bytes) => Some(bytes.slice(to_usize(&range)?)),
-            Ready::File(mapping) => Some(mapping.bytes(range)),
+            ReadyBytes::Memory(bytes) => Some(bytes.slice(to_usize(&range)?)),
+            ReadyBytes::File(mapping) => Some(mapping.bytes(range)),
         }
     }
 
     /// Returns the location of the bytes in `range` if they are verified and in memory. Never waits for the disk.
-    pub fn ready_in(&self, range: &Range<u64>, now: Timestamp) -> Option<Ready<'_>> {
+    pub fn ready_in(&self, range: &Range<u64>, now: Timestamp) -> Option<ReadyBytes<'_>> {
         // Fast path: a small file that was recently found in the page cache needs no further checks.
         if let Some(mapping) = &self.mapping
             && now.0 < self.at_hand_until.load(Ordering::Relaxed)
         {
-            return Some(Ready::File(mapping));
+            return Some(ReadyBytes::File(mapping));
         }
         match &self.content {
-            Content::Memory(bytes) => Some(Ready::Memory(bytes)),
+            Content::Memory(bytes) => Some(ReadyBytes::Memory(bytes)),
             Content::File(mapped) => {
-                let looked_at = mapped.is_ready(range, now)?;
+                let checked_at = mapped.is_ready(range, now)?;
                 if *range == (0..self.len) && self.len <= SMALL {
-                    self.at_hand_until.store((looked_at + LOOK_AGAIN).0, Ordering::Relaxed);
+                    self.at_hand_until.store((checked_at + RESTAT_INTERVAL).0, Ordering::Relaxed);
                 }
-                Some(Ready::File(&mapped.mapping))
+                Some(ReadyBytes::File(&mapped.mapping))
             }
         }
     }
@@ -207,7 +207,7 @@ impl Blob {
         if (mapped.is_ready(&range, now).is_some() && self.is_read(&range)) || mapped.read_again(&range, now) {
             return Ok(mapped.mapping.bytes(range));
         }
-        self.check_anew(mapped, range)
+        self.recheck(mapped, range)
     }
 
     /// Returns whether the pages in `range` have been read successfully. `sendfile` reports an error for a page that
@@ -216,7 +216,7 @@ impl Blob {
         self.mapping.as_ref().is_none_or(|mapping| to_usize(range).is_some_and(|range| mapping.is_up_to_date(&range)))
     }
 
-    fn check_anew(&self, mapped: &Mapped, range: Range<u64>) -> Result<Bytes, Fault> {
+    fn recheck(&self, mapped: &MappedFile, range: Range<u64>) -> Result<Bytes, Fault> {
         let noted = |fault: Fault| {
             if matches!(fault.cause, Cause::Corrupt { .. }) {
                 mapped.damaged.store(true, Ordering::Relaxed);
@@ -229,7 +229,7 @@ impl Blob {
         if mapped.damaged.load(Ordering::Relaxed) {
             return Err(corrupt());
         }
-        if Stamp::of(mapped.mapping.file()).map_err(unreadable)? != mapped.stamp {
+        if FileStamp::of(mapped.mapping.file()).map_err(unreadable)? != mapped.stamp {
             return Err(corrupt());
         }
         let (mut buffer, mut read) = (Vec::new(), Vec::new());
@@ -246,7 +246,7 @@ impl Blob {
             }
             mapped.mark(group, self.clock.now());
         }
-        mapped.looked_at.store(self.clock.now().0, Ordering::Relaxed);
+        mapped.checked_at.store(self.clock.now().0, Ordering::Relaxed);
         if !mapped.mapping.is_mapped() {
             let offset = |at: u64| usize::try_from(at - range.start / GROUP * GROUP).unwrap_or(0);
             return Ok(Bytes::from(read).slice(offset(range.start)..offset(range.end)));
@@ -265,7 +265,7 @@ impl Blob {
         let mut at = 0;
         while at < self.len {
             let end = (at + CHECK_MAX).min(self.len);
-            self.check_anew(mapped, at..end)?;
+            self.recheck(mapped, at..end)?;
             at = end;
         }
         Ok(())

@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::MutexGuard;
 
 use super::eviction::Copies;
-use super::hot::Hot;
-use super::index::{Change, Superfluous};
+use super::hot::HotObject;
+use super::index::{Change, UnreferencedFiles};
 use super::{Blob, Entry, Inner, ObjectId, Store, files};
 use crate::content::KeyHash;
 use crate::fault::Fault;
@@ -20,8 +20,8 @@ pub(super) const CHANGES_MAX: usize = 4096;
 /// Bulk operations wait while this many changes are unwritten.
 pub(super) const PENDING_MAX: usize = 2 * CHANGES_MAX;
 
-/// Number of objects whose files are deleted per acquisition of the `naming` lock.
-pub(super) const DELETED_AT_ONCE: usize = 256;
+/// Number of objects whose files are deleted per acquisition of the `lock_naming` lock.
+pub(super) const DELETE_BATCH: usize = 256;
 
 /// Observes the contents of the store and reports what other nodes hold. The store calls these methods while it holds
 /// locks, so they must return immediately and must not call back into the store.
@@ -39,17 +39,17 @@ pub trait Watcher: Send + Sync {
 }
 
 impl Store {
-    /// Reports all future changes to this watcher. Use [`Self::tell_all`] to report the existing entries.
+    /// Reports all future changes to this watcher. Use [`Self::report_all_entries`] to report the existing entries.
     pub fn set_watcher(&self, watcher: Arc<dyn Watcher>) {
         let _ = self.0.watcher.set(watcher);
     }
 
-    /// Makes a change visible to lookups. The caller must hold the `order` lock.
-    pub(super) fn reveal(&self, change: &Change) {
+    /// Makes a change visible to lookups. The caller must hold the `lock_order` lock.
+    pub(super) fn make_visible(&self, change: &Change) {
         self.0.index.announce(change);
         self.0.large.follow(change);
         if matches!(change, Change::Put(_)) {
-            self.0.revealed.fetch_add(1, Ordering::Release);
+            self.0.publish_count.fetch_add(1, Ordering::Release);
         }
         let Some(watcher) = self.0.watcher.get() else { return };
         match change {
@@ -61,23 +61,23 @@ impl Store {
 
     /// Returns how many entries have become visible since the start. While the count is unchanged, a missing entry is
     /// still missing, so callers can skip repeating the lookup.
-    pub fn revealed(&self) -> u64 {
-        self.0.revealed.load(Ordering::Acquire)
+    pub fn publish_count(&self) -> u64 {
+        self.0.publish_count.load(Ordering::Acquire)
     }
 
     /// Makes an entry visible to lookups before it is written to the index. If `blob` is given, the entry becomes hot.
     pub(super) fn announce(&self, entry: &Arc<Entry>, blob: Option<Blob>) {
-        let _order = self.order();
-        self.reveal(&Change::Put(entry.clone()));
+        let _order = self.lock_order();
+        self.make_visible(&Change::Put(entry.clone()));
         match blob {
-            Some(blob) => self.0.hot.insert(entry.key, Hot::new(entry.clone(), Arc::new(blob))),
+            Some(blob) => self.0.hot.insert(entry.key, HotObject::new(entry.clone(), Arc::new(blob))),
             None => drop(self.0.hot.remove(&entry.key)),
         }
     }
 
     /// Makes a change visible and queues it for the writer thread.
     pub(super) fn change(&self, _order: &MutexGuard<'_, ()>, change: Change) {
-        self.reveal(&change);
+        self.make_visible(&change);
         if let Some(changes) = &*self.changes() {
             let _ = changes.send(change);
         }
@@ -86,18 +86,18 @@ impl Store {
     /// Queues an announced entry for the writer thread. If the entry has since been replaced or removed, deletes its
     /// files instead, which blocks.
     pub(super) fn put_or_delete(&self, entry: &Arc<Entry>) {
-        let order = self.order();
+        let order = self.lock_order();
         if self.0.index.is_announced(entry) {
             return self.change(&order, Change::Put(entry.clone()));
         }
         drop(order);
-        self.0.delete(&Superfluous { entries: vec![(entry.object, entry.key)], objects: vec![entry.object] });
+        self.0.delete(&UnreferencedFiles { entries: vec![(entry.object, entry.key)], objects: vec![entry.object] });
     }
 
     /// Discards changes that could not be written. The scan after the next start recovers the affected objects.
-    pub(super) fn give_up(&self, changes: &[Change]) {
+    pub(super) fn discard_unwritten(&self, changes: &[Change]) {
         self.0.scanning.store(true, Ordering::Relaxed);
-        self.0.index.forget_pending(changes);
+        self.0.index.clear_pending(changes);
     }
 
     /// Blocks until the writer thread has caught up, to throttle bulk operations. Calling this while holding a lock
@@ -109,21 +109,21 @@ impl Store {
     }
 
     /// Blocks until all visible entries are in the on-disk index, for at most two seconds.
-    pub(super) fn settle(&self) {
+    pub(super) fn flush(&self) {
         for _ in 0..400 {
-            if !self.0.index.awaits_entries() {
+            if !self.0.index.has_pending_entries() {
                 return;
             }
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    pub(super) fn order(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_order(&self) -> MutexGuard<'_, ()> {
         self.0.order.lock()
     }
 
     /// Takes the lock that prevents an object from being published and deleted at the same time.
-    pub(super) fn naming(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_naming(&self) -> MutexGuard<'_, ()> {
         self.0.naming.lock()
     }
 
@@ -137,14 +137,14 @@ impl Inner {
     /// files are deleted, so that a concurrent scan does not add them back.
     pub(super) fn commit(&self, batch: &[Change]) -> Result<(), Fault> {
         self.delete(&self.index.commit(batch)?);
-        self.index.forget_pending(batch);
+        self.index.clear_pending(batch);
         Ok(())
     }
 
-    /// Deletes files unless they have come back into use. The `naming` lock is held for only a few files at a time,
-    /// because publishing a download needs the same lock.
-    pub(super) fn delete(&self, superfluous: &Superfluous) {
-        for entries in superfluous.entries.chunks(DELETED_AT_ONCE) {
+    /// Deletes files unless they have come back into use. The `lock_naming` lock is held for only a few files at a
+    /// time, because publishing a download needs the same lock.
+    pub(super) fn delete(&self, superfluous: &UnreferencedFiles) {
+        for entries in superfluous.entries.chunks(DELETE_BATCH) {
             let _naming = self.naming.lock();
             let names = |(object, key): &&(ObjectId, KeyHash)| {
                 self.index.look_up(key).map_or(true, |known| known.is_some_and(|known| known.object == *object))
@@ -152,9 +152,10 @@ impl Inner {
             let unneeded = entries.iter().filter(|entry| !names(entry));
             files::remove_all(&unneeded.map(|(object, key)| self.files.entry(object, key)).collect::<Vec<_>>());
         }
-        for objects in superfluous.objects.chunks(DELETED_AT_ONCE) {
+        for objects in superfluous.objects.chunks(DELETE_BATCH) {
             let _naming = self.naming.lock();
-            let is_needed = |object: &ObjectId| self.index.is_awaited(object) || self.index.names(object);
+            let is_needed =
+                |object: &ObjectId| self.index.has_pending_reference(object) || self.index.references(object);
             let unneeded = objects.iter().filter(|object| !is_needed(object));
             let paths = unneeded.flat_map(|object| [self.files.object(object), self.files.values(object)]);
             files::remove_all(&paths.collect::<Vec<_>>());

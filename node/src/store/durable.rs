@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 
-use super::{Entry, Growing, files};
+use super::{Entry, PartialObject, files};
 use crate::fault::Fault;
 
 /// Maximum number of objects waiting to be synced. Each holds an open file.
@@ -16,20 +16,20 @@ pub(super) const WAITING_MAX: usize = 1024;
 const BATCH_MAX: usize = 256;
 
 /// An object that is already visible to lookups but has not been synced.
-pub(super) type Published = (Arc<Growing>, Arc<Entry>);
+pub(super) type Published = (Arc<PartialObject>, Arc<Entry>);
 
 /// Syncs queued objects until the sender is dropped.
 pub(super) fn run(queue: &Receiver<Published>) {
     while let Ok(first) = queue.recv() {
-        let mut folders: BTreeMap<PathBuf, Vec<Published>> = BTreeMap::new();
+        let mut dirs: BTreeMap<PathBuf, Vec<Published>> = BTreeMap::new();
         for (growing, entry) in std::iter::once(first).chain(queue.try_iter().take(BATCH_MAX - 1)) {
             match growing.sync_data() {
-                Ok(()) => folders.entry(growing.folder(&entry)).or_default().push((growing, entry)),
+                Ok(()) => dirs.entry(growing.dir(&entry)).or_default().push((growing, entry)),
                 Err(fault) => drop_unsynced(&growing, &entry, &fault),
             }
         }
-        for (folder, published) in folders {
-            let synced = files::sync_folder(&folder).map_err(|e| Fault::disk(folder.display(), &e));
+        for (dir, published) in dirs {
+            let synced = files::sync_dir(&dir).map_err(|e| Fault::disk(dir.display(), &e));
             for (growing, entry) in published {
                 match &synced {
                     Ok(()) => growing.store().put_or_delete(&entry),
@@ -41,7 +41,7 @@ pub(super) fn run(queue: &Receiver<Published>) {
 }
 
 /// Removes an object whose sync failed. Its data may be lost even if a later sync succeeds.
-fn drop_unsynced(growing: &Growing, entry: &Arc<Entry>, fault: &Fault) {
+fn drop_unsynced(growing: &PartialObject, entry: &Arc<Entry>, fault: &Fault) {
     tracing::warn!(url = %entry.url, %fault, "dropped");
     growing.store().remove_entry(entry);
     growing.store().put_or_delete(entry);

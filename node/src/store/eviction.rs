@@ -17,7 +17,7 @@ use crate::os::disk::Space;
 
 /// A snapshot of the cache's disk usage and limits.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct Capacity {
     /// Bytes that can be evicted: objects and interrupted downloads.
     pub(super) stored: u64,
     /// Bytes that cannot be evicted: downloads in progress and package indexes.
@@ -26,14 +26,14 @@ pub(super) struct Room {
     pub(super) space: Space,
 }
 
-impl Room {
+impl Capacity {
     /// The largest download that fits if everything else is evicted.
-    pub(super) fn most(&self) -> u64 {
-        self.limit.saturating_sub(self.unmovable).min(self.most_on_disk())
+    pub(super) fn largest_fit(&self) -> u64 {
+        self.limit.saturating_sub(self.unmovable).min(self.largest_fit_on_disk())
     }
 
     /// Returns the size of the largest download that fits on the disk after eviction, ignoring the configured limit.
-    pub(super) fn most_on_disk(&self) -> u64 {
+    pub(super) fn largest_fit_on_disk(&self) -> u64 {
         (self.space.free + self.stored).saturating_sub(self.space.reserve())
     }
 
@@ -46,7 +46,7 @@ impl Room {
 
     /// Counts up to `evicted` bytes removed since `before` as free space, because some file systems report freed space
     /// only after a delay.
-    pub(super) fn reckoned(self, before: &Self, evicted: u64) -> Self {
+    pub(super) fn surplus_after_eviction(self, before: &Self, evicted: u64) -> Self {
         // Evicting one key frees nothing if another key still refers to the object.
         let gone = before.stored.saturating_sub(self.stored).min(evicted);
         let free = self.space.free.max(before.space.free.saturating_add(gone));
@@ -56,7 +56,7 @@ impl Room {
 
 /// The properties of an object that determine its eviction order.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Candidate {
+pub(super) struct EvictionCandidate {
     pub(super) class: Class,
     pub(super) size: u64,
     pub(super) uses: u64,
@@ -90,7 +90,7 @@ impl Tier {
     pub(super) const LAST: Self = Self::Kept(Copies::Sole);
 }
 
-impl Candidate {
+impl EvictionCandidate {
     pub(super) fn tier(&self) -> Tier {
         match (self.is_superseded, self.class) {
             (true, _) => Tier::Superseded,
@@ -104,8 +104,12 @@ impl Candidate {
 
 /// Returns the earliest tier in the sample, up to `last`, and the less valuable half of that tier in ascending order of
 /// value.
-pub(super) fn least<T>(sample: impl IntoIterator<Item = (Candidate, T)>, last: Tier, now: Timestamp) -> (Tier, Vec<T>) {
-    let judged = sample.into_iter().map(|(it, entry)| (it.tier(), Worth(worth(&it, now)), entry));
+pub(super) fn least_valuable<T>(
+    sample: impl IntoIterator<Item = (EvictionCandidate, T)>,
+    last: Tier,
+    now: Timestamp,
+) -> (Tier, Vec<T>) {
+    let judged = sample.into_iter().map(|(it, entry)| (it.tier(), Score(score(&it, now)), entry));
     let mut sample: Vec<_> = judged.filter(|(tier, ..)| *tier <= last).collect();
     let first = sample.iter().map(|(tier, ..)| *tier).min().unwrap_or(Tier::LAST);
     sample.retain(|(tier, ..)| *tier == first);
@@ -116,24 +120,24 @@ pub(super) fn least<T>(sample: impl IntoIterator<Item = (Candidate, T)>, last: T
 
 /// An object's value, with a total order for sorting.
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Worth(f64);
+struct Score(f64);
 
-impl Eq for Worth {}
+impl Eq for Score {}
 
-impl PartialOrd for Worth {
+impl PartialOrd for Score {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Worth {
+impl Ord for Score {
     fn cmp(&self, other: &Self) -> Ordering {
         self.0.total_cmp(&other.0)
     }
 }
 
 /// Returns an object's value: uses per second and byte, weighted by class. Lower values are evicted first.
-fn worth(candidate: &Candidate, now: Timestamp) -> f64 {
+fn score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
     let weight = match candidate.class {
         Class::MutableMetadata | Class::ImmutableMetadata => 8.0,
         Class::Package => 1.0,
@@ -153,34 +157,38 @@ mod tests {
     #[test]
     fn surplus_respects_size_limit_and_free_reserve() {
         let space = Space { total: 1000, free: 300 };
-        let room = Room { stored: 200, unmovable: 100, limit: 400, space };
-        assert_eq!((room.surplus(0), room.surplus(100), room.surplus(150)), (0, 0, 50), "the limit");
-        let room = Room { limit: 5000, ..room };
-        assert_eq!((room.surplus(250), room.surplus(251), room.most()), (0, 1, 450), "a twentieth stays free");
+        let capacity = Capacity { stored: 200, unmovable: 100, limit: 400, space };
+        assert_eq!((capacity.surplus(0), capacity.surplus(100), capacity.surplus(150)), (0, 0, 50), "the limit");
+        let capacity = Capacity { limit: 5000, ..capacity };
+        assert_eq!(
+            (capacity.surplus(250), capacity.surplus(251), capacity.largest_fit()),
+            (0, 1, 450),
+            "a twentieth stays free"
+        );
         // Other programs have filled the disk. Eviction can at best restore the reserve, so no download fits.
-        let room = Room { space: Space { total: 1000, free: 0 }, stored: 30, ..room };
-        assert_eq!((room.surplus(0), room.most()), (50, 0));
-        assert_eq!(Room { limit: 100, ..room }.most(), 0);
-        assert_eq!(room.surplus(u64::MAX), u64::MAX);
+        let capacity = Capacity { space: Space { total: 1000, free: 0 }, stored: 30, ..capacity };
+        assert_eq!((capacity.surplus(0), capacity.largest_fit()), (50, 0));
+        assert_eq!(Capacity { limit: 100, ..capacity }.largest_fit(), 0);
+        assert_eq!(capacity.surplus(u64::MAX), u64::MAX);
     }
 
     #[test]
     fn evicted_bytes_count_as_free_before_file_system_reports_them() {
         let space = Space { total: 1000, free: 50 };
-        let before = Room { stored: 500, unmovable: 0, limit: 5000, space };
+        let before = Capacity { stored: 500, unmovable: 0, limit: 5000, space };
         assert_eq!(before.surplus(100), 100);
-        let now = Room { stored: 400, ..before };
-        assert_eq!((now.surplus(100), now.reckoned(&before, 100).surplus(100)), (100, 0));
-        assert_eq!(now.reckoned(&before, 60).surplus(100), 40, "the rest was taken up by somebody");
-        assert_eq!(before.reckoned(&before, 100).surplus(100), 100, "it has another name");
-        let said = Room { space: Space { free: 150, ..space }, ..now };
-        assert_eq!(said.reckoned(&before, 100).space.free, 150, "not twice");
+        let now = Capacity { stored: 400, ..before };
+        assert_eq!((now.surplus(100), now.surplus_after_eviction(&before, 100).surplus(100)), (100, 0));
+        assert_eq!(now.surplus_after_eviction(&before, 60).surplus(100), 40, "the rest was taken up by somebody");
+        assert_eq!(before.surplus_after_eviction(&before, 100).surplus(100), 100, "it has another name");
+        let said = Capacity { space: Space { free: 150, ..space }, ..now };
+        assert_eq!(said.surplus_after_eviction(&before, 100).space.free, 150, "not twice");
     }
 
     #[test]
     fn large_unused_and_idle_objects_have_lower_value() {
         let now = Timestamp(1_000_000_000);
-        let base = Candidate {
+        let base = EvictionCandidate {
             class: Class::Package,
             size: 1_000_000,
             uses: 10,
@@ -189,20 +197,20 @@ mod tests {
             copies: Copies::Sole,
             is_superseded: false,
         };
-        let w = |c: Candidate| worth(&c, now);
-        assert!(w(Candidate { size: 2_000_000, ..base }) < w(base));
-        assert!(w(Candidate { uses: 1, ..base }) < w(base));
-        assert!(w(Candidate { used_at: Timestamp(1000), ..base }) < w(base));
-        assert!(w(Candidate { class: Class::Other, ..base }) < w(base));
-        assert!(w(Candidate { class: Class::MutableMetadata, ..base }) > w(base));
-        assert!(w(Candidate { uses: 0, size: 0, stored_at: now, used_at: now, ..base }).is_finite());
+        let w = |c: EvictionCandidate| score(&c, now);
+        assert!(w(EvictionCandidate { size: 2_000_000, ..base }) < w(base));
+        assert!(w(EvictionCandidate { uses: 1, ..base }) < w(base));
+        assert!(w(EvictionCandidate { used_at: Timestamp(1000), ..base }) < w(base));
+        assert!(w(EvictionCandidate { class: Class::Other, ..base }) < w(base));
+        assert!(w(EvictionCandidate { class: Class::MutableMetadata, ..base }) > w(base));
+        assert!(w(EvictionCandidate { uses: 0, size: 0, stored_at: now, used_at: now, ..base }).is_finite());
     }
 
     #[test]
     fn duplicates_are_evicted_before_sole_copies() {
         let of = |class, copies, is_superseded| {
             let at = Timestamp(0);
-            Candidate { class, size: 1, uses: 1, stored_at: at, used_at: at, copies, is_superseded }.tier()
+            EvictionCandidate { class, size: 1, uses: 1, stored_at: at, used_at: at, copies, is_superseded }.tier()
         };
         let order = [
             of(Class::Package, Copies::Sole, true),
@@ -224,7 +232,7 @@ mod tests {
             (state >> 33) % below
         };
         // The map is ordered by hash, like the index.
-        let (mut stored, mut large) = (BTreeMap::<u64, Candidate>::new(), BTreeSet::new());
+        let (mut stored, mut large) = (BTreeMap::<u64, EvictionCandidate>::new(), BTreeSet::new());
         let (mut used, mut hits, mut requests) = (0, 0, 0);
         for minute in 0..60_000_u64 {
             let now = Timestamp(minute * 60_000);
@@ -242,7 +250,7 @@ mod tests {
                 let drawn = stored.range(from..).chain(stored.range(..from)).take(64);
                 let beside = large.iter().take(large_sample).map(|key| (key, &stored[key]));
                 let sample = drawn.chain(beside).map(|(key, candidate)| (*candidate, *key));
-                for key in least(sample, Tier::LAST, now).1 {
+                for key in least_valuable(sample, Tier::LAST, now).1 {
                     if used + size > ROOM {
                         used -= stored.remove(&key).map_or(0, |gone| gone.size);
                         large.remove(&key);
@@ -251,7 +259,7 @@ mod tests {
             }
             let (class, copies, is_superseded) = (Class::Package, Copies::Sole, false);
             let (stored_at, used_at) = (now, now);
-            stored.insert(key, Candidate { class, size, uses: 1, stored_at, used_at, copies, is_superseded });
+            stored.insert(key, EvictionCandidate { class, size, uses: 1, stored_at, used_at, copies, is_superseded });
             used += size;
             if is_image {
                 large.insert(key);

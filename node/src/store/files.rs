@@ -32,7 +32,7 @@ use crate::os::clock::Timestamp;
 const FORMAT: &str = "imirror cache 1\n";
 
 /// File extension of temporary files that will replace other files.
-pub(super) const NEW: &str = "new";
+pub(super) const TEMPORARY_SUFFIX: &str = "new";
 
 #[derive(Debug, Clone)]
 pub(super) struct Files {
@@ -57,9 +57,9 @@ impl Files {
         }
         if !is_current {
             let format = files.path("format");
-            files.write_whole(&format, FORMAT.as_bytes()).map_err(|e| cannot("write to", root, &e))?;
+            files.write_atomically(&format, FORMAT.as_bytes()).map_err(|e| io_fault("write to", root, &e))?;
         }
-        files.check_writable().map_err(|e| cannot("write to", root, &e))?;
+        files.check_writable().map_err(|e| io_fault("write to", root, &e))?;
         Ok(files)
     }
 
@@ -76,7 +76,7 @@ impl Files {
     }
 
     /// Returns whether the download directory exists and is writable. Does not wait for the disk.
-    pub(super) fn takes_downloads(&self) -> bool {
+    pub(super) fn accepts_downloads(&self) -> bool {
         rustix::fs::access(self.path("partial"), Access::WRITE_OK).is_ok()
     }
 
@@ -104,11 +104,11 @@ impl Files {
     /// Returns the keys that have an entry file next to the object.
     pub(super) fn keys(&self, object: &ObjectId) -> io::Result<Vec<KeyHash>> {
         let path = self.object(object);
-        let (Some(folder), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
+        let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
             return Ok(Vec::new());
         };
         let key = |file: &str| KeyHash::from_hex(file.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(".entry")?);
-        let files = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+        let files = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
         Ok(files.iter().filter_map(|file| key(file.file_name().to_str()?)).collect())
     }
 
@@ -122,27 +122,27 @@ impl Files {
 
     /// The keys of all downloads that left a journal.
     pub(super) fn journals(&self) -> impl Iterator<Item = KeyHash> {
-        let folder = fs::read_dir(self.path("partial")).into_iter().flatten().flatten();
-        folder.filter_map(|file| KeyHash::from_hex(file.file_name().to_str()?.strip_suffix(".journal")?))
+        let dir = fs::read_dir(self.path("partial")).into_iter().flatten().flatten();
+        dir.filter_map(|file| KeyHash::from_hex(file.file_name().to_str()?.strip_suffix(".journal")?))
     }
 
     /// Returns a unique path for a temporary file.
-    pub(super) fn unnamed(&self) -> PathBuf {
+    pub(super) fn temporary_path(&self) -> PathBuf {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        self.path("partial").join(format!("{number}.{NEW}"))
+        self.path("partial").join(format!("{number}.{TEMPORARY_SUFFIX}"))
     }
 
     /// Writes a temporary file that will replace another file. If a crash leaves it behind, the next start deletes it.
     pub(super) fn write_new(&self, bytes: &[u8]) -> io::Result<NewFile> {
-        let file = NewFile { new: self.unnamed() };
+        let file = NewFile { new: self.temporary_path() };
         let mut opened = options().write(true).create(true).truncate(true).open(&file.new)?;
         opened.write_all(bytes).inspect_err(|_| file.remove())?;
         Ok(file)
     }
 
     /// Replaces a file atomically. Concurrent calls for the same path are safe.
-    pub(super) fn write_whole(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.write_new(bytes)?.replace(path)
     }
 
@@ -150,14 +150,14 @@ impl Files {
     /// rebuilt.
     pub(super) fn write_new_entry(&self, entry: &Entry) -> io::Result<NewFile> {
         let bytes = postcard::to_allocvec(&EntryOnDisk::from(entry)).map_err(io::Error::other)?;
-        self.write_new(&sealed(&bytes))
+        self.write_new(&with_checksum(&bytes))
     }
 
     /// Calls `each` with the path of every entry file, and returns the number of entry files.
     pub(super) fn scan(&self, each: impl Fn(&Path)) -> io::Result<u64> {
         let entries = Cell::new(0);
-        self.each_folder(|folder| {
-            for file in fs::read_dir(folder)? {
+        self.each_dir(|dir| {
+            for file in fs::read_dir(dir)? {
                 let path = file?.path();
                 if path.extension().is_some_and(|extension| extension == "entry") {
                     each(&path);
@@ -170,11 +170,11 @@ impl Files {
     }
 
     /// Calls `each` for every object directory, continuing after errors. Returns the last error.
-    fn each_folder(&self, each: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    fn each_dir(&self, each: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
         let mut outcome = Ok(());
         for first in 0..=255u8 {
-            let folder = self.path("objects").join(format!("{first:02x}"));
-            outcome = each(&folder).and(outcome);
+            let dir = self.path("objects").join(format!("{first:02x}"));
+            outcome = each(&dir).and(outcome);
         }
         outcome
     }
@@ -186,15 +186,15 @@ impl Files {
         lock: impl Fn() -> G,
         is_needed: impl Fn(&ObjectId) -> bool,
     ) -> io::Result<()> {
-        self.each_folder(|folder| {
-            if orphans(folder)?.is_empty() {
+        self.each_dir(|dir| {
+            if orphans(dir)?.is_empty() {
                 return Ok(());
             }
             // An entry may have been added during the first listing, so list the directory again under the lock.
             let _locked = lock();
             let object = |path: &Path| ObjectId::from_hex(path.file_stem()?.to_str()?);
             let is_orphan = |path: &&PathBuf| !object(path).is_some_and(|object| is_needed(&object));
-            orphans(folder)?.iter().filter(is_orphan).try_for_each(fs::remove_file)
+            orphans(dir)?.iter().filter(is_orphan).try_for_each(fs::remove_file)
         })
     }
 
@@ -205,7 +205,7 @@ impl Files {
     pub(super) fn read_entry(&self, path: &Path, now: Timestamp) -> io::Result<Option<Entry>> {
         let read = || {
             let bytes = fs::read(path)?;
-            let entry = unsealed(&bytes).and_then(|bytes| postcard::from_bytes::<EntryOnDisk>(bytes).ok());
+            let entry = verify_checksum(&bytes).and_then(|bytes| postcard::from_bytes::<EntryOnDisk>(bytes).ok());
             let Some(entry) = entry.and_then(|entry| entry.into_entry(now)) else { return Ok(None) };
             let len = fs::metadata(self.object(&entry.object))?.len();
             Ok(Some(entry).filter(|it| len == it.size && self.entry(&it.object, &it.key) == path))
@@ -221,7 +221,7 @@ impl Files {
                 continue;
             }
             let _ = fs::remove_dir_all(&to).or_else(|_| fs::remove_file(&to));
-            fs::rename(&from, &to).map_err(|e| cannot("rename", &from, &e))?;
+            fs::rename(&from, &to).map_err(|e| io_fault("rename", &from, &e))?;
             tracing::warn!(from = %from.display(), to = %to.display(), "moved aside data that this version of imirror cannot read");
         }
         Ok(())
@@ -229,8 +229,8 @@ impl Files {
 }
 
 /// Returns the objects and `.groups` files in a directory that have no entry file.
-fn orphans(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let paths = fs::read_dir(folder)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
+fn orphans(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(dir)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
     let (entries, others): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "entry"));
     // Entry files are named `<blake3>.<key>.entry`.
@@ -252,12 +252,12 @@ pub(super) fn is_lost(error: &io::Error) -> bool {
 }
 
 /// Appends a checksum.
-pub(super) fn sealed(bytes: &[u8]) -> Vec<u8> {
+pub(super) fn with_checksum(bytes: &[u8]) -> Vec<u8> {
     [bytes, &blake3::hash(bytes).as_bytes()[..16]].concat()
 }
 
-/// Strips the checksum that `sealed` appended. Returns `None` if the checksum does not match.
-pub(super) fn unsealed(bytes: &[u8]) -> Option<&[u8]> {
+/// Strips the checksum that `with_checksum` appended. Returns `None` if the checksum does not match.
+pub(super) fn verify_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (content, sum) = bytes.split_at_checked(bytes.len().checked_sub(16)?)?;
     (&blake3::hash(content).as_bytes()[..16] == sum).then_some(content)
 }
@@ -306,8 +306,8 @@ pub(super) fn remove_all(paths: &[PathBuf]) {
 }
 
 /// Makes renames into this directory durable.
-pub(super) fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
 }
 
 /// Creates a file for reading and writing. Fails if the file already exists.
@@ -334,10 +334,14 @@ pub(super) fn options() -> OpenOptions {
 }
 
 fn make_dir(path: &Path) -> Result<(), Fault> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|e| cannot("create the directory", path, &e))
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(|e| io_fault("create the directory", path, &e))
 }
 
-fn cannot(what: &str, path: &Path, error: &io::Error) -> Fault {
+fn io_fault(what: &str, path: &Path, error: &io::Error) -> Fault {
     let advice = match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
             "the file system is read-only. Mount it read-write, add the path to ReadWritePaths= in the systemd \
@@ -358,15 +362,15 @@ mod tests {
 
     #[test]
     fn checksum_detects_truncation_and_damage_at_every_byte() {
-        let whole = sealed(b"some entry");
-        assert_eq!(unsealed(&whole), Some(&b"some entry"[..]));
+        let whole = with_checksum(b"some entry");
+        assert_eq!(verify_checksum(&whole), Some(&b"some entry"[..]));
         for end in 0..whole.len() {
-            assert_eq!(unsealed(&whole[..end]), None);
+            assert_eq!(verify_checksum(&whole[..end]), None);
         }
         for i in 0..whole.len() {
-            let mut bent = whole.clone();
-            bent[i] ^= 1;
-            assert_eq!(unsealed(&bent), None);
+            let mut tampered = whole.clone();
+            tampered[i] ^= 1;
+            assert_eq!(verify_checksum(&tampered), None);
         }
     }
 

@@ -11,12 +11,12 @@ const BITS: usize = 1 << 24;
 
 /// A Bloom filter of the keys in the index. Keys are never removed.
 #[derive(Debug)]
-pub(super) struct Filter {
+pub(super) struct BloomFilter {
     words: Box<[AtomicU64]>,
     is_complete: AtomicBool,
 }
 
-impl Filter {
+impl BloomFilter {
     /// Creates an empty filter. Set `is_complete` if the index is empty too.
     pub(super) fn new(is_complete: bool) -> Self {
         let words = (0..BITS / 64).map(|_| AtomicU64::new(0)).collect();
@@ -24,13 +24,13 @@ impl Filter {
     }
 
     pub(super) fn add(&self, key: &KeyHash) {
-        let (word, bit) = self.place(key);
+        let (word, bit) = self.bit_position(key);
         if word.load(Ordering::Relaxed) & bit == 0 {
             word.fetch_or(bit, Ordering::Release);
         }
     }
 
-    /// Records that all keys in the index have been added, which enables `lacks`.
+    /// Records that all keys in the index have been added, which enables `is_definitely_absent`.
     pub(super) fn complete(&self) {
         self.is_complete.store(true, Ordering::Release);
     }
@@ -41,12 +41,12 @@ impl Filter {
     }
 
     /// Returns true if the key is definitely absent. If this returns false, the key may or may not be present.
-    pub(super) fn lacks(&self, key: &KeyHash) -> bool {
-        let (word, bit) = self.place(key);
+    pub(super) fn is_definitely_absent(&self, key: &KeyHash) -> bool {
+        let (word, bit) = self.bit_position(key);
         self.is_complete.load(Ordering::Acquire) && word.load(Ordering::Acquire) & bit == 0
     }
 
-    fn place(&self, key: &KeyHash) -> (&AtomicU64, u64) {
+    fn bit_position(&self, key: &KeyHash) -> (&AtomicU64, u64) {
         let [a, b, c, ..] = key.0;
         let place = u32::from_le_bytes([a, b, c, 0]) as usize;
         (&self.words[place / 64], 1 << (place % 64))
@@ -65,12 +65,12 @@ mod tests {
 
     #[test]
     fn filter_has_no_false_negatives_and_few_false_positives() {
-        let filter = Filter::new(false);
-        assert!(!filter.lacks(&key(0)), "nobody knows yet");
+        let filter = BloomFilter::new(false);
+        assert!(!filter.is_definitely_absent(&key(0)), "nobody knows yet");
         (0..100_000).for_each(|number| filter.add(&key(number)));
         filter.complete();
-        assert!((0..100_000).all(|number| !filter.lacks(&key(number))));
-        let lacking = (100_000..200_000).filter(|number| filter.lacks(&key(*number))).count();
+        assert!((0..100_000).all(|number| !filter.is_definitely_absent(&key(number))));
+        let lacking = (100_000..200_000).filter(|number| filter.is_definitely_absent(&key(*number))).count();
         assert!(lacking > 99_000, "{lacking}");
     }
 }

@@ -74,7 +74,7 @@ impl GroupList {
     }
 
     /// Returns whether `bytes` is the complete and correct content of the group at `index`.
-    pub fn is_right(&self, index: u64, bytes: &[u8]) -> bool {
+    pub fn verify_group(&self, index: u64, bytes: &[u8]) -> bool {
         let Some(length) = index.checked_mul(GROUP).and_then(|start| self.size.checked_sub(start)) else {
             return false;
         };

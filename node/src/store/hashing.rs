@@ -12,20 +12,20 @@ use sha2::digest::consts::U32;
 
 use super::groups::{self, GROUP};
 use crate::content::{Algorithm, Digest};
-use crate::family::Unpacked;
+use crate::family::FilezHasher;
 
 #[allow(clippy::cast_possible_truncation)] // It is 64 KiB.
 const GROUP_LEN: usize = GROUP as usize;
 
 /// The hashing state of a download.
 #[derive(Default)]
-pub(super) struct Hashing {
+pub(super) struct ContentHasher {
     pub(super) values: Vec<ChainingValue>,
     pub(super) digest: Option<DigestHasher>,
     buffer: Vec<u8>,
 }
 
-impl Hashing {
+impl ContentHasher {
     pub(super) fn of(digest: Option<&Digest>) -> Self {
         Self { digest: digest.map(|digest| DigestHasher::new(digest.algorithm())), ..Self::default() }
     }
@@ -75,7 +75,7 @@ impl Hashing {
 /// An incremental hasher for any supported digest algorithm.
 pub(crate) enum DigestHasher {
     OfBytes(Box<dyn DynDigest + Send>),
-    OfUnpacked(Box<Unpacked>),
+    OfUnpacked(Box<FilezHasher>),
 }
 
 impl DigestHasher {

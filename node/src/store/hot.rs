@@ -16,12 +16,12 @@ const ENTRY_WEIGHT: u64 = 3584;
 /// An entry together with its open object. A `Weak` reference to it expires once the store has dropped, replaced or
 /// removed the entry.
 #[derive(Debug)]
-pub struct Hot {
+pub struct HotObject {
     pub entry: Arc<Entry>,
     pub blob: Arc<Blob>,
 }
 
-impl Hot {
+impl HotObject {
     pub(super) fn new(entry: Arc<Entry>, blob: Arc<Blob>) -> Arc<Self> {
         blob.names().fetch_add(1, Ordering::Relaxed);
         Arc::new(Self { entry, blob })
@@ -33,7 +33,7 @@ impl Hot {
     }
 }
 
-impl Drop for Hot {
+impl Drop for HotObject {
     fn drop(&mut self) {
         self.blob.names().fetch_sub(1, Ordering::Relaxed);
     }
@@ -41,12 +41,12 @@ impl Drop for Hot {
 
 /// Assigns weights to hot objects so that the memory limit also enforces the limit on open files.
 #[derive(Clone)]
-pub(super) struct Weigh {
+pub(super) struct HotWeighter {
     pub(super) open_file: u64,
 }
 
-impl quick_cache::Weighter<KeyHash, Arc<Hot>> for Weigh {
-    fn weight(&self, _: &KeyHash, hot: &Arc<Hot>) -> u64 {
+impl quick_cache::Weighter<KeyHash, Arc<HotObject>> for HotWeighter {
+    fn weight(&self, _: &KeyHash, hot: &Arc<HotObject>) -> u64 {
         hot.blob.overhead() + if hot.blob.in_memory() { ENTRY_WEIGHT } else { self.open_file }
     }
 }

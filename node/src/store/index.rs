@@ -19,16 +19,16 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 
 use super::ObjectId;
-use super::files::{sealed, unsealed};
-use super::filter::Filter;
+use super::files::{verify_checksum, with_checksum};
+use super::filter::BloomFilter;
 use super::object::{Entry, EntryOnDisk};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 pub use shares::Share;
 
-use database::{ENTRIES, OBJECTS, Open, TOTALS, fault, open_or_replace, totals};
-use pending::Pending;
+use database::{ENTRIES, OBJECTS, OpenDatabase, TOTALS, fault, open_or_replace, totals};
+use pending::PendingChanges;
 
 /// A change of the index.
 #[derive(Debug, Clone)]
@@ -50,7 +50,7 @@ impl Change {
 
 /// The files that are no longer needed after a batch of changes.
 #[derive(Debug, Default)]
-pub(super) struct Superfluous {
+pub(super) struct UnreferencedFiles {
     /// Entry files, identified by object and key.
     pub(super) entries: Vec<(ObjectId, KeyHash)>,
     /// Objects that no key refers to any more.
@@ -62,14 +62,14 @@ pub(super) struct Index {
     path: PathBuf,
     clock: Clock,
     /// After a failed write, redb rejects all operations until it is reopened. This is `None` if reopening failed too.
-    db: Mutex<Option<Arc<Open>>>,
+    db: Mutex<Option<Arc<OpenDatabase>>>,
     /// Number of times that the index file has been lost and replaced.
     losses: AtomicU64,
     /// Serialises commits, so that the totals below always match the latest batch.
     committing: Mutex<()>,
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingChanges>,
     /// Covers both the keys on disk and the pending keys.
-    filter: Filter,
+    filter: BloomFilter,
     /// The totals are updated under the `pending` lock, so that an object being committed is counted exactly once.
     objects: AtomicU64,
     bytes: AtomicU64,
@@ -90,7 +90,7 @@ impl Index {
             losses: u64::from(is_lost).into(),
             committing: Mutex::default(),
             pending: Mutex::default(),
-            filter: Filter::new(objects == 0),
+            filter: BloomFilter::new(objects == 0),
             objects: objects.into(),
             bytes: bytes.into(),
             shares: Mutex::default(),
@@ -119,9 +119,9 @@ impl Index {
         match change {
             Change::Put(entry) => {
                 self.filter.add(&entry.key);
-                let is_waiting = self.pending().names(&entry.object);
+                let is_waiting = self.pending().references(&entry.object);
                 // An additional key for an object that is already indexed uses no additional space.
-                let is_on_disk = !is_waiting && self.names(&entry.object);
+                let is_on_disk = !is_waiting && self.references(&entry.object);
                 self.pending().put(entry.clone(), is_on_disk);
             }
             Change::Remove(key) => self.pending().remove(*key),
@@ -156,12 +156,12 @@ impl Index {
     }
 
     /// Returns whether a pending entry refers to this object.
-    pub(super) fn is_awaited(&self, object: &ObjectId) -> bool {
-        self.pending().names(object)
+    pub(super) fn has_pending_reference(&self, object: &ObjectId) -> bool {
+        self.pending().references(object)
     }
 
     /// Returns whether any entries are waiting to be written.
-    pub(super) fn awaits_entries(&self) -> bool {
+    pub(super) fn has_pending_entries(&self) -> bool {
         self.pending().entries().next().is_some()
     }
 
@@ -171,12 +171,12 @@ impl Index {
     }
 
     /// Returns true if the Bloom filter shows that the key has no entry. Does not access the disk.
-    pub(super) fn lacks(&self, key: &KeyHash) -> bool {
-        self.filter.lacks(key)
+    pub(super) fn is_definitely_absent(&self, key: &KeyHash) -> bool {
+        self.filter.is_definitely_absent(key)
     }
 
-    /// Records that all entries have been read since the start, which enables [`Self::lacks`].
-    pub(super) fn has_been_read(&self) {
+    /// Records that all entries have been read since the start, which enables [`Self::is_definitely_absent`].
+    pub(super) fn mark_fully_read(&self) {
         self.filter.complete();
     }
 
@@ -260,7 +260,7 @@ impl Index {
     }
 
     /// Writes a batch durably and returns the files that are no longer needed.
-    pub(super) fn commit(&self, batch: &[Change]) -> Result<Superfluous, Fault> {
+    pub(super) fn commit(&self, batch: &[Change]) -> Result<UnreferencedFiles, Fault> {
         // Do not attempt a write on a read-only file system. After the failure redb would have to be reopened, which is
         // impossible there, and all lookups would fail.
         rustix::fs::access(&self.path, Access::WRITE_OK)
@@ -269,12 +269,12 @@ impl Index {
         let mut superfluous = {
             let _one_at_a_time = self.committing();
             let committed = self.with_db(|db| self.commit_to(db, batch), || ());
-            committed.inspect_err(|_| self.open_anew())?
+            committed.inspect_err(|_| self.reopen_after_failure())?
         };
         // Keep an object that a later change in the same batch has added again.
         let put = |change: &Change| if let Change::Put(entry) = change { Some(entry.object) } else { None };
         let again: HashSet<ObjectId> = batch.iter().filter_map(put).collect();
-        superfluous.objects.retain(|object| !again.contains(object) || !self.names(object));
+        superfluous.objects.retain(|object| !again.contains(object) || !self.references(object));
         // Sorting groups the deletions by directory.
         superfluous.entries.sort_unstable();
         superfluous.objects.sort_unstable();
@@ -285,12 +285,12 @@ impl Index {
         self.committing.lock()
     }
 
-    fn commit_to(&self, db: &Database, batch: &[Change]) -> Result<Superfluous, redb::Error> {
-        let mut superfluous = Superfluous::default();
+    fn commit_to(&self, db: &Database, batch: &[Change]) -> Result<UnreferencedFiles, redb::Error> {
+        let mut superfluous = UnreferencedFiles::default();
         let mut write = db.begin_write()?;
         write.set_quick_repair(true);
         let (mut count, mut bytes) = (self.objects(), self.bytes.load(Ordering::Relaxed));
-        let mut shares = shares::Changed::default();
+        let mut shares = shares::ShareDeltas::default();
         let sums;
         // Records the objects that are added (true) or removed (false), in order.
         let mut moved = Vec::with_capacity(batch.len());
@@ -305,7 +305,7 @@ impl Index {
                     Change::Touch(entry) => {
                         let known = old(entries.get(&key.0)?)?.and_then(|known| known.into_entry(self.clock.now()));
                         if let Some(known) = known.filter(|known| known.object == entry.object) {
-                            known.touched_as(entry);
+                            known.merge_usage(entry);
                             entries.insert(&key.0, &encode(&known)?[..])?;
                         }
                         continue;
@@ -356,7 +356,7 @@ impl Index {
     }
 
     /// Removes the batch's changes from the pending set, except for keys that have since changed again.
-    pub(super) fn forget_pending(&self, batch: &[Change]) {
+    pub(super) fn clear_pending(&self, batch: &[Change]) {
         let mut pending = self.pending();
         for change in batch {
             let done = match (change, pending.get(&change.key())) {
@@ -365,13 +365,13 @@ impl Index {
                 _ => false,
             };
             if done {
-                pending.forget(&change.key());
+                pending.mark_written(&change.key());
             }
         }
     }
 
     /// Returns whether any key in the on-disk index refers to `object`. Returns true if the index cannot be read.
-    pub(super) fn names(&self, object: &ObjectId) -> bool {
+    pub(super) fn references(&self, object: &ObjectId) -> bool {
         !matches!(self.key_count(object), Ok(0))
     }
 
@@ -388,7 +388,7 @@ impl Index {
         Ok(parse(key, bytes)?.into_entry(self.clock.now()))
     }
 
-    fn pending(&self) -> MutexGuard<'_, Pending> {
+    fn pending(&self) -> MutexGuard<'_, PendingChanges> {
         self.pending.lock()
     }
 }
@@ -399,15 +399,16 @@ fn signed(bytes: u64) -> i64 {
 
 fn encode(entry: &Entry) -> Result<Vec<u8>, redb::Error> {
     let entry = postcard::to_allocvec(&EntryOnDisk::from(entry));
-    entry.map(|entry| sealed(&entry)).map_err(|e| redb::Error::Io(io::Error::other(e)))
+    entry.map(|entry| with_checksum(&entry)).map_err(|e| redb::Error::Io(io::Error::other(e)))
 }
 
 /// Parses an entry and verifies its checksum, if it has one. Earlier versions write no checksum and ignore trailing
 /// bytes.
 fn parse(key: &KeyHash, bytes: &[u8]) -> Result<EntryOnDisk, redb::Error> {
     let parsed = postcard::take_from_bytes::<EntryOnDisk>(bytes).ok();
-    let is_right =
-        |(entry, rest): &(EntryOnDisk, &[u8])| entry.key == *key && (rest.is_empty() || unsealed(bytes).is_some());
+    let is_right = |(entry, rest): &(EntryOnDisk, &[u8])| {
+        entry.key == *key && (rest.is_empty() || verify_checksum(bytes).is_some())
+    };
     let parsed = parsed.filter(is_right).map(|(entry, _)| entry);
     parsed.ok_or_else(|| redb::Error::Corrupted("an entry is invalid".into()))
 }

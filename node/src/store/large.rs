@@ -11,16 +11,16 @@ use super::index::Change;
 use crate::content::KeyHash;
 
 /// Minimum size of a large object, in bytes. Most packages are less than a tenth of this size.
-const LARGE: u64 = 16 * 1024 * 1024;
+const LARGE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Maximum number of tracked keys. Further large objects appear only in the ordinary random sample.
 const KEYS_MAX: usize = 64 * 1024;
 
 /// The keys of large objects.
 #[derive(Default)]
-pub(super) struct Large(Mutex<BTreeSet<KeyHash>>);
+pub(super) struct LargeObjects(Mutex<BTreeSet<KeyHash>>);
 
-impl Large {
+impl LargeObjects {
     pub(super) fn follow(&self, change: &Change) {
         match change {
             Change::Put(entry) => self.stored(entry),
@@ -30,7 +30,7 @@ impl Large {
     }
 
     pub(super) fn stored(&self, entry: &Entry) {
-        if entry.size >= LARGE {
+        if entry.size >= LARGE_BYTES_MIN {
             let mut keys = self.0.lock();
             if keys.len() < KEYS_MAX {
                 keys.insert(entry.key);
@@ -39,7 +39,7 @@ impl Large {
     }
 
     /// Returns up to `most` keys, starting at `from`. Keys are hashes, so a random start yields a random sample.
-    pub(super) fn draw(&self, from: KeyHash, most: usize) -> Vec<KeyHash> {
+    pub(super) fn sample(&self, from: KeyHash, most: usize) -> Vec<KeyHash> {
         let keys = self.0.lock();
         keys.range(from..).chain(keys.range(..from)).take(most).copied().collect()
     }

@@ -1,8 +1,8 @@
 //! Leftovers are interrupted downloads that are kept for resuming. They count towards the cache size and are evicted
 //! before any object.
 //!
-//! A file under `partial/` is a leftover if no `InHand` guard exists for its key. A download holds that guard until the
-//! download and all its readers have been dropped.
+//! A file under `partial/` is a leftover if no `KeyGuard` guard exists for its key. A download holds that guard until
+//! the download and all its readers have been dropped.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -21,8 +21,8 @@ const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 pub(super) struct Partials {
     /// Keys of the downloads that have a journal.
     journalled: HashSet<KeyHash>,
-    /// Number of `InHand` guards for each key.
-    in_hand: HashMap<KeyHash, usize>,
+    /// Number of `KeyGuard` guards for each key.
+    in_use: HashMap<KeyHash, usize>,
     left: HashMap<KeyHash, Leftover>,
 }
 
@@ -42,7 +42,9 @@ impl Partials {
             let (name, path) = (file.file_name(), file.path());
             let key = name.to_str().and_then(|name| KeyHash::from_hex(name.strip_suffix(".journal").unwrap_or(name)));
             match key {
-                Some(key) if partials.contains(&key) && files.partial(&key).exists() => partials.note_left(files, key),
+                Some(key) if partials.contains(&key) && files.partial(&key).exists() => {
+                    partials.record_leftover(files, key)
+                }
                 _ => drop(fs::remove_file(path)),
             }
         }
@@ -64,12 +66,12 @@ impl Partials {
     }
 
     /// Bytes of all leftovers.
-    pub(super) fn left_bytes(&self) -> u64 {
+    pub(super) fn leftover_bytes(&self) -> u64 {
         self.left.values().map(|leftover| leftover.bytes).sum()
     }
 
     /// Records the key's partial file, if there is one, as a leftover.
-    fn note_left(&mut self, files: &Files, key: KeyHash) {
+    fn record_leftover(&mut self, files: &Files, key: KeyHash) {
         let Ok(meta) = fs::symlink_metadata(files.partial(&key)) else { return };
         let written = meta.modified().ok().filter(|_| self.contains(&key));
         let since = written.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
@@ -83,30 +85,30 @@ impl Partials {
 }
 
 /// Marks a key as in use, so that its partial file is neither counted as a leftover nor evicted.
-pub(super) struct InHand {
+pub(super) struct KeyGuard {
     store: Store,
     key: KeyHash,
 }
 
-impl Drop for InHand {
+impl Drop for KeyGuard {
     fn drop(&mut self) {
         let mut partials = self.store.partials();
-        let others = partials.in_hand.get(&self.key).map_or(0, |count| count - 1);
+        let others = partials.in_use.get(&self.key).map_or(0, |count| count - 1);
         if others > 0 {
-            partials.in_hand.insert(self.key, others);
+            partials.in_use.insert(self.key, others);
         } else {
-            partials.in_hand.remove(&self.key);
-            partials.note_left(self.store.files(), self.key);
+            partials.in_use.remove(&self.key);
+            partials.record_leftover(self.store.files(), self.key);
         }
     }
 }
 
 impl Store {
-    pub(super) fn take_in_hand(&self, key: KeyHash) -> InHand {
+    pub(super) fn guard_key(&self, key: KeyHash) -> KeyGuard {
         let mut partials = self.partials();
-        *partials.in_hand.entry(key).or_default() += 1;
+        *partials.in_use.entry(key).or_default() += 1;
         partials.left.remove(&key);
-        InHand { store: self.clone(), key }
+        KeyGuard { store: self.clone(), key }
     }
 
     /// Deletes the oldest leftovers until `needed` bytes are freed, and returns the number of bytes freed. Blocks.
@@ -126,14 +128,14 @@ impl Store {
         while self.drop_oldest(|leftover| now.since(leftover.written_at) > AGE_MAX).is_some() {}
     }
 
-    /// Deletes the oldest leftover if `is_meant` accepts it, and returns its size. Returns `None` if nothing was
+    /// Deletes the oldest leftover if `is_selected` accepts it, and returns its size. Returns `None` if nothing was
     /// deleted.
-    fn drop_oldest(&self, is_meant: impl Fn(&Leftover) -> bool) -> Option<u64> {
+    fn drop_oldest(&self, is_selected: impl Fn(&Leftover) -> bool) -> Option<u64> {
         // Keep the file open until the lock is released. Unlinking an open file is fast, so other threads are not
         // delayed.
         let _open;
         let mut partials = self.partials();
-        let (key, leftover) = partials.oldest().filter(|(_, leftover)| is_meant(leftover))?;
+        let (key, leftover) = partials.oldest().filter(|(_, leftover)| is_selected(leftover))?;
         let path = self.files().partial(&key);
         _open = files::open_plain(&path);
         let _ = fs::remove_file(self.files().journal(&key));

@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
-use super::hot::Hot;
+use super::hot::HotObject;
 use super::index::Change;
-use super::{Blob, Entry, Head, ObjectId, Plan, Store, blocking};
+use super::{Blob, Entry, Head, ObjectId, ObjectPlan, Store, blocking};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
 /// Interval at which usage statistics are written to the index.
-pub(super) const TOUCH_EVERY: Duration = Duration::from_secs(60);
+pub(super) const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of entries with unwritten statistics. Further entries are updated only in memory.
 const TOUCHED_MAX: usize = 65_536;
 
 impl Store {
     /// Finds an open object, without touching the disk.
-    pub fn lookup_hot(&self, key: &KeyHash) -> Option<Arc<Hot>> {
+    pub fn lookup_hot(&self, key: &KeyHash) -> Option<Arc<HotObject>> {
         self.0.hot.get(key)
     }
 
@@ -31,7 +31,7 @@ impl Store {
         if let Some(hot) = self.0.hot.get(&key) {
             return Ok(Some(hot.entry.clone()));
         }
-        if self.0.index.lacks(&key) {
+        if self.0.index.is_definitely_absent(&key) {
             return Ok(None);
         }
         let store = self.clone();
@@ -62,10 +62,10 @@ impl Store {
 
     /// Adds an open object to the hot cache, unless its entry has since been replaced or removed. Blocks.
     pub(super) fn keep_hot(&self, entry: &Arc<Entry>, blob: &Arc<Blob>) {
-        let _order = self.order();
+        let _order = self.lock_order();
         let known = self.0.index.look_up(&entry.key);
         if matches!(known, Ok(Some(known)) if known.object == entry.object && known.head == entry.head) {
-            self.0.hot.insert(entry.key, Hot::new(entry.clone(), blob.clone()));
+            self.0.hot.insert(entry.key, HotObject::new(entry.clone(), blob.clone()));
         }
     }
 
@@ -73,7 +73,7 @@ impl Store {
     pub fn touch(&self, entry: &Arc<Entry>, now: Timestamp) {
         let written = entry.used_at();
         entry.touch(now);
-        if now.since(written) > TOUCH_EVERY {
+        if now.since(written) > TOUCH_INTERVAL {
             self.note_touched(entry);
         }
     }
@@ -86,19 +86,19 @@ impl Store {
     }
 
     /// Records that upstream revalidated an entry at the time `then`.
-    pub fn confirm_as_of(&self, entry: &Arc<Entry>, then: Timestamp) {
+    pub fn mark_revalidated_at(&self, entry: &Arc<Entry>, then: Timestamp) {
         entry.confirmed_at.fetch_max(then.0, Ordering::Relaxed);
         self.note_touched(entry);
     }
 
     /// Records that upstream has just revalidated an entry, optionally with updated headers. An entry that has since
     /// been replaced or removed is not restored. Blocks on the disk if the index is not in memory.
-    pub fn confirm(&self, entry: &Arc<Entry>, head: Option<Head>) {
+    pub fn mark_revalidated(&self, entry: &Arc<Entry>, head: Option<Head>) {
         let now = self.0.clock.now();
         entry.confirmed_at.store(now.0, Ordering::Relaxed);
         match head {
             Some(head) if head != entry.head => {
-                let plan = Plan {
+                let plan = ObjectPlan {
                     url: entry.url.clone(),
                     key: entry.key,
                     class: entry.class,
@@ -110,8 +110,8 @@ impl Store {
                 let mut updated = Entry::new(&plan, entry.object, entry.size, now);
                 updated.stored_at = entry.stored_at;
                 updated.uses = AtomicU64::new(entry.uses());
-                let order = self.order();
-                if self.names(&order, &entry.key, &entry.object).unwrap_or(false) {
+                let order = self.lock_order();
+                if self.key_refers_to(&order, &entry.key, &entry.object).unwrap_or(false) {
                     self.0.hot.remove(&entry.key);
                     self.change(&order, Change::Put(Arc::new(updated)));
                 }
@@ -120,8 +120,13 @@ impl Store {
         }
     }
 
-    /// Returns whether `key` still refers to `object`. The caller must hold the `order` lock.
-    pub(super) fn names(&self, _order: &MutexGuard<'_, ()>, key: &KeyHash, object: &ObjectId) -> Result<bool, Fault> {
+    /// Returns whether `key` still refers to `object`. The caller must hold the `lock_order` lock.
+    pub(super) fn key_refers_to(
+        &self,
+        _order: &MutexGuard<'_, ()>,
+        key: &KeyHash,
+        object: &ObjectId,
+    ) -> Result<bool, Fault> {
         Ok(self.0.index.look_up(key)?.is_some_and(|known| known.object == *object))
     }
 

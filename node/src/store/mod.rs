@@ -11,8 +11,8 @@
 //! 2. One writer at a time writes the data (`writable`). The file is created when the second piece arrives (`making`,
 //!    `partials`).
 //! 3. The content is hashed as it arrives (`hashing`). The final hash becomes the object's name.
-//! 4. [`Growing::publish`] renames the file. Meanwhile, no other thread can delete an object with that hash (`naming`)
-//!    or start a download of the same key (`partials`). The entry then becomes visible to lookups (`order`).
+//! 4. [`PartialObject::publish`] renames the file. Meanwhile, no other thread can delete an object with that hash
+//!    (`naming`) or start a download of the same key (`partials`). The entry then becomes visible to lookups (`order`).
 //! 5. The `durable` thread syncs the file and its directory, and queues the entry for the writer (`order`).
 //! 6. The `writer` thread writes the entry to the index (`committing`) and deletes the replaced files (`naming`).
 //! 7. A requested object is opened, verified and kept open (`order`).
@@ -23,33 +23,33 @@
 //!
 //! A thread that holds a lock can take only locks that come later in this order:
 //!
-//! `reading` < `writable` < `hashing` < `place` < `evicting` < `making` < `naming` < `partials` < `order` <
+//! `reading` < `writable` < `hashing` < `location` < `evicting` < `making` < `naming` < `partials` < `order` <
 //! `committing`
 //!
 //! All other locks come last. They are held briefly, and no further lock is taken while they are held.
 
 mod blob;
+mod capacity;
 mod changes;
 mod durable;
 mod eviction;
 mod files;
 mod filter;
 mod groups;
-mod growing;
 mod hashing;
 mod hot;
 mod index;
 mod large;
-mod late_file;
+mod lazy_file;
 mod leftovers;
+mod location;
 mod lookup;
 mod names;
 mod object;
-mod place;
+mod partial;
 mod ranges;
 mod refill;
 mod removal;
-mod room;
 mod scrub;
 #[cfg(test)]
 mod tests;
@@ -68,15 +68,15 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::io::Errno;
 use serde::Serialize;
 
-pub use blob::{Blob, Ready};
+pub use blob::{Blob, ReadyBytes};
 pub use changes::Watcher;
 pub use eviction::Copies;
 pub use groups::GroupList;
-pub use growing::{Growing, WRITE_MAX};
 pub(crate) use hashing::DigestHasher;
-pub use hot::Hot;
+pub use hot::HotObject;
 pub use index::Share;
-pub use object::{Entry, Head, ObjectId, Plan};
+pub use object::{Entry, Head, ObjectId, ObjectPlan};
+pub use partial::{PartialObject, WRITE_MAX};
 pub use walk::VerifyReport;
 
 use crate::config::CacheSize;
@@ -86,18 +86,18 @@ use crate::os::clock::Clock;
 use crate::os::{disk, limits, tasks};
 use durable::Published;
 use files::Files;
-use hot::{OPEN_FILE_WEIGHT, Weigh};
+use hot::{HotWeighter, OPEN_FILE_WEIGHT};
 use index::{Change, Index};
-use large::Large;
+use large::LargeObjects;
 use leftovers::Partials;
-use place::Place;
+use location::CacheLocation;
 use refill::INDEX_LOST;
 
 /// Hot objects use at most the node's memory limit divided by this number, regardless of the configuration.
-const HOT_PART: u64 = 4;
+const HOT_MEMORY_DIVISOR: u64 = 4;
 
 /// Number of keys remembered for downloads of unknown length that did not fit.
-const MISFITS: usize = 1024;
+const OVERSIZED_MAX: usize = 1024;
 
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -117,7 +117,7 @@ pub struct Store(Arc<Inner>);
 struct Inner {
     files: Files,
     index: Index,
-    hot: quick_cache::sync::Cache<KeyHash, Arc<Hot>, Weigh>,
+    hot: quick_cache::sync::Cache<KeyHash, Arc<HotObject>, HotWeighter>,
     touched: Mutex<HashMap<KeyHash, Arc<Entry>>>,
     /// The channel is unbounded because a sender may hold a lock that the writer thread needs.
     changes: Mutex<Option<Sender<Change>>>,
@@ -128,14 +128,14 @@ struct Inner {
     /// removed.
     order: Mutex<()>,
     /// Number of entries that have become visible since the start.
-    revealed: AtomicU64,
+    publish_count: AtomicU64,
     evicting: Mutex<()>,
     growing_bytes: AtomicU64,
     /// Bytes that other modules store under the cache directory.
     aside_bytes: AtomicU64,
     partials: Mutex<Partials>,
     /// Downloads of unknown length that did not fit, with the number of bytes that they tried to reserve.
-    misfits: quick_cache::sync::Cache<KeyHash, u64>,
+    oversized: quick_cache::sync::Cache<KeyHash, u64>,
     /// Prevents an object from being published again while its old files are being deleted.
     naming: Mutex<()>,
     /// The thread that syncs published objects.
@@ -143,10 +143,10 @@ struct Inner {
     size: CacheSize,
     /// Upper bound on the cache size, regardless of the configuration. It applies to in-memory file systems.
     size_max: u64,
-    place: RwLock<Place>,
+    location: RwLock<CacheLocation>,
     degraded: Mutex<Option<String>>,
     evictions: AtomicU64,
-    large: Large,
+    large: LargeObjects,
     scanning: AtomicBool,
     /// Held while the cache directory is being scanned.
     reading: Mutex<()>,
@@ -209,9 +209,9 @@ impl Store {
         // This must run before any download starts, because a new download has no journal and would be deleted.
         let partials = Partials::open(&files);
         let memory = limits::memory();
-        let memory_size = options.memory_size.min(memory / HOT_PART);
+        let memory_size = options.memory_size.min(memory / HOT_MEMORY_DIVISOR);
         let open_file = (memory_size / options.open_files.max(1)).max(OPEN_FILE_WEIGHT);
-        if disk::maps_files(files.root()).is_ok_and(|maps| !maps) {
+        if disk::supports_mmap(files.root()).is_ok_and(|maps| !maps) {
             tracing::warn!(
                 "the file system of {} does not support memory mapping; reading files instead, which uses more \
                  CPU time",
@@ -221,27 +221,27 @@ impl Store {
         let store = Self(Arc::new(Inner {
             files,
             index,
-            hot: quick_cache::sync::Cache::with_weighter(4096, memory_size, Weigh { open_file }),
+            hot: quick_cache::sync::Cache::with_weighter(4096, memory_size, HotWeighter { open_file }),
             touched: Mutex::default(),
             changes: Mutex::new(Some(changes)),
             writer: Mutex::default(),
             scrubber: Mutex::default(),
             evictor: Mutex::default(),
             order: Mutex::default(),
-            revealed: AtomicU64::new(0),
+            publish_count: AtomicU64::new(0),
             evicting: Mutex::default(),
             growing_bytes: AtomicU64::new(0),
             aside_bytes: AtomicU64::new(0),
             partials: Mutex::new(partials),
-            misfits: quick_cache::sync::Cache::new(MISFITS),
+            oversized: quick_cache::sync::Cache::new(OVERSIZED_MAX),
             naming: Mutex::default(),
             published: Mutex::default(),
             size: options.size,
             size_max: if disk::is_in_memory(&options.dir) { memory / 2 } else { u64::MAX },
-            place: RwLock::new(Place::of(&options.dir)),
+            location: RwLock::new(CacheLocation::of(&options.dir)),
             degraded: Mutex::default(),
             evictions: AtomicU64::new(0),
-            large: Large::default(),
+            large: LargeObjects::default(),
             scanning: AtomicBool::new(!clean || !had_index),
             reading: Mutex::default(),
             filled: AtomicU64::new(0),
@@ -257,9 +257,9 @@ impl Store {
         let inner = weak();
         *store.0.scrubber.lock() = Some(Worker::start("scrub", 0, move |stop| scrub::run(&inner, stop))?);
         let inner = weak();
-        *store.0.evictor.lock() = Some(Worker::start("evict", 1, move |calls| room::run(&inner, calls))?);
+        *store.0.evictor.lock() = Some(Worker::start("evict", 1, move |calls| capacity::run(&inner, calls))?);
         // The size limit may have been lowered since the last run.
-        store.evict_behind();
+        store.evict_in_background();
         Ok(store)
     }
 
@@ -273,14 +273,14 @@ impl Store {
     }
 
     /// Resumes an interrupted download of this key, if its data is intact. Blocks.
-    pub fn take_up(&self, key: KeyHash) -> Option<Arc<Growing>> {
-        Growing::take_up(self, key)
+    pub fn resume_partial(&self, key: KeyHash) -> Option<Arc<PartialObject>> {
+        PartialObject::resume(self, key)
     }
 
     pub fn usage(&self) -> Usage {
         Usage {
             objects: self.0.index.objects(),
-            bytes: self.movable_bytes() + self.unmovable_bytes(),
+            bytes: self.evictable_bytes() + self.unevictable_bytes(),
             limit_bytes: self.limit_bytes(),
             evictions: self.0.evictions.load(Ordering::Relaxed),
             degraded: self.degraded().clone().or_else(|| self.is_index_lost().then(|| INDEX_LOST.to_owned())),
@@ -303,7 +303,7 @@ impl Store {
         let writer = self.0.writer.lock().take();
         let written = writer.is_none_or(|thread| thread.join().unwrap_or(false));
         if written && !self.0.scanning.load(Ordering::Relaxed) && !self.is_index_lost() {
-            let _ = self.0.files.write_whole(&self.0.files.path("clean"), b"");
+            let _ = self.0.files.write_atomically(&self.0.files.path("clean"), b"");
         }
     }
 
@@ -317,7 +317,7 @@ impl Store {
 
     /// Queues a published object to be synced and then indexed. If the queue is full, the object is indexed without a
     /// sync. Verification detects any data lost in a power cut before it is served.
-    fn make_durable(&self, growing: Arc<Growing>, entry: Arc<Entry>) {
+    fn make_durable(&self, growing: Arc<PartialObject>, entry: Arc<Entry>) {
         let published = self.0.published.lock().as_ref().map(|worker| worker.queue.clone());
         match published.map(|published| published.try_send((growing, entry))) {
             Some(Err(TrySendError::Full((_, entry)))) => self.put_or_delete(&entry),
@@ -335,20 +335,20 @@ fn lock(files: &Files) -> Result<File, Fault> {
     let path = files.path("lock");
     let file = File::create(&path).map_err(|e| Fault::disk(path.display(), &e))?;
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
-    may_be_used(locked, files.root()).map(|()| file)
+    check_usable(locked, files.root()).map(|()| file)
 }
 
-fn may_be_used(locked: rustix::io::Result<()>, folder: &Path) -> Result<(), Fault> {
-    let folder = folder.display();
+fn check_usable(locked: rustix::io::Result<()>, dir: &Path) -> Result<(), Fault> {
+    let dir = dir.display();
     match locked {
         Ok(()) => Ok(()),
         Err(Errno::WOULDBLOCK) => Err(Fault::internal(format!(
-            "another imirror process is using the cache directory {folder}. Stop that process, or set a \
+            "another imirror process is using the cache directory {dir}. Stop that process, or set a \
              different `cache_dir` for this node"
         ))),
         // Keep serving on file systems that do not support locks.
         Err(error) => {
-            tracing::warn!("cannot lock {folder} ({error}). Make sure that no other imirror process is using it");
+            tracing::warn!("cannot lock {dir} ({error}). Make sure that no other imirror process is using it");
             Ok(())
         }
     }

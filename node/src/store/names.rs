@@ -10,12 +10,12 @@ use http::header::ETAG;
 use super::blob::Blob;
 use super::hashing::DigestHasher;
 use super::index::Change;
-use super::{Entry, Hot, ObjectId, Plan, Store, blocking};
+use super::{Entry, HotObject, ObjectId, ObjectPlan, Store, blocking};
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::fault::Fault;
 
 /// Number of bytes hashed per step.
-const PIECE: u64 = 1024 * 1024;
+const CHUNK_BYTES: u64 = 1024 * 1024;
 
 impl Store {
     /// Adds another key for an object, copying the entry's headers and revalidation time. Returns `None` if the object
@@ -31,7 +31,7 @@ impl Store {
         let mut plan = entry.plan();
         if url.authority() != entry.url.authority() {
             // An `ETag` is specific to one server, whereas mirrors preserve modification dates.
-            plan.head.fields.remove(ETAG);
+            plan.head.headers.remove(ETAG);
         }
         (plan.key, plan.url) = (key, url);
         let linked = Arc::new(Entry::new(&plan, entry.object, entry.size, now));
@@ -40,16 +40,16 @@ impl Store {
         let path = files.entry(&entry.object, &key);
         let error = |e: std::io::Error| Fault::disk(path.display(), &e);
         // Prevent the deletion of the object until the new entry is visible to lookups.
-        let _naming = self.naming();
+        let _naming = self.lock_naming();
         if self.0.index.look_up(&entry.key)?.is_none_or(|known| known.object != entry.object) {
             return Ok(None);
         }
         files.write_new_entry(&linked).and_then(|copy| copy.replace(&path)).map_err(error)?;
-        let order = self.order();
+        let order = self.lock_order();
         self.change(&order, Change::Put(linked.clone()));
         match self.0.hot.peek(&entry.key).filter(|hot| hot.entry.object == entry.object) {
             Some(hot) => {
-                self.0.hot.insert(key, Hot::new(linked.clone(), hot.blob.clone()));
+                self.0.hot.insert(key, HotObject::new(linked.clone(), hot.blob.clone()));
             }
             None => drop(self.0.hot.remove(&key)),
         }
@@ -57,7 +57,7 @@ impl Store {
     }
 
     /// Returns these keys together with all other keys that refer to the same objects.
-    pub async fn with_other_names(&self, keys: Vec<KeyHash>) -> Result<BTreeSet<KeyHash>, Fault> {
+    pub async fn with_linked_keys(&self, keys: Vec<KeyHash>) -> Result<BTreeSet<KeyHash>, Fault> {
         let store = self.clone();
         blocking("look for other names", move || {
             let mut names: BTreeSet<_> = keys.iter().copied().collect();
@@ -78,8 +78,8 @@ impl Store {
     }
 
     /// Makes an object stored under its URL available under its digest too, and vice versa.
-    pub async fn pair(&self, entry: &Arc<Entry>) {
-        let Some(other) = entry.other_name() else { return };
+    pub async fn link_url_and_digest(&self, entry: &Arc<Entry>) {
+        let Some(other) = entry.other_key() else { return };
         let known = self.lookup(other).await.unwrap_or_default();
         if known.is_none_or(|known| known.object != entry.object) {
             self.link(entry, other, entry.url.clone()).await;
@@ -98,17 +98,17 @@ impl Store {
         let known = hashed.inspect_err(|fault| {
             self.drop_damaged(entry, fault);
         })?;
-        self.pair(&known).await;
+        self.link_url_and_digest(&known).await;
         Ok(known)
     }
 
     fn set_digest(&self, entry: &Arc<Entry>, digest: Digest) -> Result<Arc<Entry>, Fault> {
         let known =
-            Entry::new(&Plan { digest: Some(digest), ..entry.plan() }, entry.object, entry.size, entry.stored_at);
+            Entry::new(&ObjectPlan { digest: Some(digest), ..entry.plan() }, entry.object, entry.size, entry.stored_at);
         known.confirmed_at.store(entry.confirmed_at().0, Ordering::Relaxed);
-        known.touched_as(entry);
+        known.merge_usage(entry);
         let known = Arc::new(known);
-        let order = self.order();
+        let order = self.lock_order();
         if self.0.index.look_up(&entry.key)?.is_some_and(|current| current.object == entry.object) {
             self.0.hot.remove(&entry.key);
             self.change(&order, Change::Put(known.clone()));
@@ -118,8 +118,8 @@ impl Store {
 
     /// Returns the digest key of a URL entry, or the URL key of a digest entry, if both entries have the same object
     /// and URL.
-    pub(super) fn twin(&self, entry: &Entry) -> Option<KeyHash> {
-        let other = entry.other_name()?;
+    pub(super) fn linked_entry(&self, entry: &Entry) -> Option<KeyHash> {
+        let other = entry.other_key()?;
         let known = self.0.index.look_up(&other).ok()??;
         (known.object == entry.object && known.url == entry.url).then_some(other)
     }
@@ -127,14 +127,15 @@ impl Store {
     /// Returns the digest key that must be evicted together with `entry`. The digest key stays for as long as another
     /// URL keeps the object in the cache, because peers and other mirrors find the object by that key. Blocks.
     pub(super) fn digest_key_evicted_with(&self, entry: &Entry) -> Option<KeyHash> {
-        let key = entry.other_name().filter(|_| !entry.is_by_content())?;
+        let key = entry.other_key().filter(|_| !entry.is_content_addressed())?;
         let by_digest = self.0.index.look_up(&key).ok()??;
         (by_digest.object == entry.object && !self.has_other_url(&entry.object, &[entry.key, key])).then_some(key)
     }
 
     /// Returns whether `entry` is a digest key whose object is also stored under a URL. Blocks.
     pub(super) fn is_kept_by_url(&self, entry: &Entry) -> bool {
-        entry.is_by_content() && (self.twin(entry).is_some() || self.has_other_url(&entry.object, &[entry.key]))
+        entry.is_content_addressed()
+            && (self.linked_entry(entry).is_some() || self.has_other_url(&entry.object, &[entry.key]))
     }
 
     /// Returns whether `object` is stored under a URL whose key is not in `known`. The directory is read only if the
@@ -142,7 +143,7 @@ impl Store {
     fn has_other_url(&self, object: &ObjectId, known: &[KeyHash]) -> bool {
         let is_other_url = |key: &KeyHash| {
             let entry = self.0.index.look_up(key).ok().flatten();
-            !known.contains(key) && entry.is_some_and(|entry| entry.object == *object && !entry.is_by_content())
+            !known.contains(key) && entry.is_some_and(|entry| entry.object == *object && !entry.is_content_addressed())
         };
         self.0.index.key_count(object).is_ok_and(|count| count > known.len() as u64)
             && self.0.files.keys(object).is_ok_and(|keys| keys.iter().any(is_other_url))
@@ -150,8 +151,8 @@ impl Store {
 }
 
 impl Entry {
-    fn plan(&self) -> Plan {
-        Plan {
+    fn plan(&self) -> ObjectPlan {
+        ObjectPlan {
             url: self.url.clone(),
             key: self.key,
             class: self.class,
@@ -163,11 +164,11 @@ impl Entry {
     }
 
     /// Returns whether this entry's key is derived from its digest rather than its URL.
-    pub(super) fn is_by_content(&self) -> bool {
+    pub(super) fn is_content_addressed(&self) -> bool {
         self.digest.as_ref().and_then(Digest::content_key) == Some(self.key)
     }
 
-    fn other_name(&self) -> Option<KeyHash> {
+    fn other_key(&self) -> Option<KeyHash> {
         let content = self.digest.as_ref()?.content_key()?;
         Some(if self.key == content { self.url.key_hash() } else { content })
     }
@@ -177,7 +178,7 @@ fn digest_of(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
     let mut hasher = DigestHasher::new(algorithm);
     let mut at = 0;
     while at < blob.len() {
-        let piece = blob.check(at..(at + PIECE).min(blob.len()))?;
+        let piece = blob.check(at..(at + CHUNK_BYTES).min(blob.len()))?;
         hasher.update(&piece);
         at += piece.len() as u64;
     }
@@ -206,17 +207,20 @@ mod tests {
         assert_eq!(digest.hex(), "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73");
         assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().digest, Some(digest.clone()));
         let content = store.lookup(digest.content_key().unwrap()).await.unwrap().unwrap();
-        assert_eq!((content.object, content.is_by_content(), known.is_by_content()), (entry.object, true, false));
+        assert_eq!(
+            (content.object, content.is_content_addressed(), known.is_content_addressed()),
+            (entry.object, true, false)
+        );
 
         let other = url("http://b.example.org/q/p");
         let linked = store.link(&content, other.key_hash(), other.clone()).await.unwrap();
         assert_eq!((linked.object, &linked.url), (entry.object, &other));
         assert_eq!(store.open_blob(&linked).await.unwrap().bytes(0..7).await.unwrap(), &b"content"[..]);
-        store.settle();
+        store.flush();
         assert_eq!((store.usage().objects, store.usage().bytes), (1, 7), "it is one object");
         let verified = store.verify(|_| {}).await.unwrap();
         assert_eq!((verified.checked, verified.bytes), (1, 7), "it is read once");
-        let names = store.with_other_names(vec![entry.key]).await.unwrap();
+        let names = store.with_linked_keys(vec![entry.key]).await.unwrap();
         assert_eq!(names, [entry.key, content.key, other.key_hash()].into());
     }
 
@@ -226,11 +230,11 @@ mod tests {
         let (store, _) = store_in(&dir);
         let entry = put(&store, URL, b"content").await;
         let known = store.with_digest(&entry, Algorithm::Sha256).await.unwrap();
-        let content = known.other_name().unwrap();
-        assert_eq!(store.twin(&known), Some(content));
+        let content = known.other_key().unwrap();
+        assert_eq!(store.linked_entry(&known), Some(content));
         assert!(store.remove(entry.key).await.unwrap());
         assert!(store.lookup(content).await.unwrap().is_none());
-        store.settle();
+        store.flush();
         assert_eq!(store.usage().objects, 0);
         assert!(
             store.link(&known, url("http://c.example.org/").key_hash(), url("http://c.example.org/")).await.is_none()
@@ -243,8 +247,8 @@ mod tests {
         let (store, _) = store_in(&dir);
         let entry = put(&store, URL, b"content").await;
         let known = store.with_digest(&entry, Algorithm::Md5).await.unwrap();
-        assert!(known.digest.is_some() && known.other_name().is_none());
+        assert!(known.digest.is_some() && known.other_key().is_none());
         let known = store.with_digest(&known, Algorithm::Sha256).await.unwrap();
-        assert!(known.other_name().is_some(), "a stronger one takes its place");
+        assert!(known.other_key().is_some(), "a stronger one takes its place");
     }
 }

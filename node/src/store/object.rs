@@ -37,7 +37,7 @@ impl fmt::Debug for ObjectId {
 
 /// The metadata with which a download will be stored.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct ObjectPlan {
     pub url: Url,
     pub key: KeyHash,
     pub class: Class,
@@ -50,7 +50,7 @@ pub struct Plan {
     pub confirmed_at: Option<Timestamp>,
 }
 
-impl Plan {
+impl ObjectPlan {
     /// Creates a plan for a response just received from upstream, with no expected digest.
     pub fn new(url: Url, key: KeyHash, class: Class, head: Head, total: Option<u64>) -> Self {
         Self { url, key, class, head, total, digest: None, confirmed_at: None }
@@ -80,7 +80,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    pub(super) fn new(plan: &Plan, object: ObjectId, size: u64, now: Timestamp) -> Self {
+    pub(super) fn new(plan: &ObjectPlan, object: ObjectId, size: u64, now: Timestamp) -> Self {
         Self {
             url: plan.url.clone(),
             key: plan.key,
@@ -98,7 +98,7 @@ impl Entry {
 
     pub fn version(&self) -> Version<'_> {
         let digest = self.digest.as_ref().filter(|digest| digest.is_exact());
-        Version { fields: &self.head.fields, total: Some(self.size), digest }
+        Version { headers: &self.head.headers, total: Some(self.size), digest }
     }
 
     /// When upstream last confirmed that this is its current version.
@@ -120,7 +120,7 @@ impl Entry {
     }
 
     /// Merges newer timestamps and a higher use count from another copy of the same entry.
-    pub(super) fn touched_as(&self, other: &Self) {
+    pub(super) fn merge_usage(&self, other: &Self) {
         let newest =
             |mine: &AtomicU64, theirs: &AtomicU64| mine.fetch_max(theirs.load(Ordering::Relaxed), Ordering::Relaxed);
         newest(&self.confirmed_at, &other.confirmed_at);
@@ -148,7 +148,7 @@ pub(super) struct EntryOnDisk {
 
 impl From<&Entry> for EntryOnDisk {
     fn from(entry: &Entry) -> Self {
-        let (status, fields) = head_on_disk(&entry.head);
+        let (status, headers) = head_on_disk(&entry.head);
         Self {
             url: entry.url.to_string(),
             key: entry.key,
@@ -156,7 +156,7 @@ impl From<&Entry> for EntryOnDisk {
             object: entry.object,
             size: entry.size,
             status,
-            fields,
+            fields: headers,
             digest: entry.digest.clone(),
             stored_at: entry.stored_at,
             confirmed_at: entry.confirmed_at(),
@@ -188,14 +188,14 @@ impl EntryOnDisk {
 }
 
 pub(super) fn head_on_disk(head: &Head) -> (u16, Vec<(String, Vec<u8>)>) {
-    let fields = head.fields.iter().map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec()));
-    (head.status.as_u16(), fields.collect())
+    let headers = head.headers.iter().map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec()));
+    (head.status.as_u16(), headers.collect())
 }
 
-pub(super) fn head_from_disk(status: u16, fields: &[(String, Vec<u8>)]) -> Option<Head> {
-    let mut map = HeaderMap::with_capacity(fields.len());
-    for (name, value) in fields {
+pub(super) fn head_from_disk(status: u16, headers: &[(String, Vec<u8>)]) -> Option<Head> {
+    let mut map = HeaderMap::with_capacity(headers.len());
+    for (name, value) in headers {
         map.append(HeaderName::try_from(name.as_str()).ok()?, HeaderValue::from_bytes(value).ok()?);
     }
-    Some(Head { status: StatusCode::from_u16(status).ok()?, fields: map })
+    Some(Head { status: StatusCode::from_u16(status).ok()?, headers: map })
 }

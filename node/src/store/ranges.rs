@@ -23,7 +23,7 @@ impl Ranges {
     }
 
     /// Returns the end of the range that contains `offset`, or `offset` itself if no range contains it.
-    pub(super) fn until(&self, offset: u64) -> u64 {
+    pub(super) fn run_end(&self, offset: u64) -> u64 {
         let i = self.0.partition_point(|r| r.end <= offset);
         self.0.get(i).filter(|r| r.start <= offset).map_or(offset, |r| r.end)
     }
@@ -36,7 +36,7 @@ impl Ranges {
 
     /// The first gap inside `within`.
     pub(super) fn missing(&self, within: Range<u64>) -> Option<Range<u64>> {
-        let start = self.until(within.start);
+        let start = self.run_end(within.start);
         let i = self.0.partition_point(|r| r.start < start);
         let end = self.0.get(i).map_or(within.end, |r| r.start.min(within.end));
         (start < end).then_some(start..end)
@@ -47,7 +47,7 @@ impl Ranges {
     }
 
     /// Returns whether the ranges are non-empty, sorted, non-adjacent and within `0..total`.
-    pub(super) fn is_sound(&self, total: u64) -> bool {
+    pub(super) fn is_valid(&self, total: u64) -> bool {
         self.0.iter().all(|r| r.start < r.end && r.end <= total) && self.0.windows(2).all(|w| w[0].end < w[1].start)
     }
 }
@@ -66,12 +66,12 @@ mod tests {
                 ranges.insert(start..start + len);
                 (start..start + len).for_each(|i| model[i as usize] = true);
             }
-            prop_assert!(ranges.is_sound(90));
+            prop_assert!(ranges.is_valid(90));
             prop_assert_eq!(ranges.bytes(), model.iter().filter(|b| **b).count() as u64);
             let until = (at..90).find(|i| !model[*i as usize]).unwrap_or(90);
-            prop_assert_eq!(ranges.until(at), until);
+            prop_assert_eq!(ranges.run_end(at), until);
             let next = (at..90).find(|i| model[*i as usize]);
-            prop_assert_eq!(ranges.next(at), next.map(|start| start..ranges.until(start)));
+            prop_assert_eq!(ranges.next(at), next.map(|start| start..ranges.run_end(start)));
             let gap = (at..90).find(|i| !model[*i as usize]).map(|s| s..(s..90).find(|i| model[*i as usize]).unwrap_or(90));
             prop_assert_eq!(ranges.missing(at..90), gap);
         }

@@ -21,11 +21,12 @@ impl Store {
         if !self.0.scanning.load(Ordering::Relaxed) && !self.is_index_lost() {
             return;
         }
-        let is_needed = |object: &ObjectId| self.0.index.is_awaited(object) || self.0.index.names(object);
+        let is_needed =
+            |object: &ObjectId| self.0.index.has_pending_reference(object) || self.0.index.references(object);
         let files = &self.0.files;
         let begun = self.0.clock.now();
-        let scanned = files.scan(|path| self.take_in(path));
-        let tidied = files.remove_orphans(|| self.naming(), is_needed);
+        let scanned = files.scan(|path| self.add_scanned_entry(path));
+        let tidied = files.remove_orphans(|| self.lock_naming(), is_needed);
         match tidied.and(scanned) {
             Ok(entries) => {
                 let seconds = self.0.clock.now().since(begun).as_secs();
@@ -35,7 +36,7 @@ impl Store {
         }
         self.0.scanning.store(false, Ordering::Relaxed);
         self.0.filled.store(losses, Ordering::Relaxed);
-        self.evict_behind();
+        self.evict_in_background();
     }
 
     /// Checks the index so that damage is found early. With `all`, reads every entry. Blocks.
@@ -69,16 +70,16 @@ impl Store {
 
     /// Adds a scanned entry to the index, unless it is already known or was removed during the scan. If a crash left
     /// two versions under one key, the newer version is kept.
-    pub(super) fn take_in(&self, path: &Path) {
+    pub(super) fn add_scanned_entry(&self, path: &Path) {
         self.wait_for_writer();
         // The lock ensures that the object is not being published or deleted.
-        let _naming = self.naming();
+        let _naming = self.lock_naming();
         let entry = match self.0.files.read_entry(path, self.0.clock.now()) {
             Ok(Some(entry)) => entry,
             Ok(None) => return drop(std::fs::remove_file(path)),
             Err(error) => return tracing::warn!(%error, "cannot add {} to the index", path.display()),
         };
-        let order = self.order();
+        let order = self.lock_order();
         let is_wanted = match self.0.index.look_up(&entry.key) {
             Ok(Some(known)) if known.object != entry.object => {
                 let is_newer = entry.stored_at > known.stored_at;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::changes::DELETED_AT_ONCE;
+use super::changes::DELETE_BATCH;
 use super::index::Change;
 use super::{Entry, Store, blocking, files};
 use crate::content::KeyHash;
@@ -23,37 +23,37 @@ impl Store {
     /// Removes a key together with its paired URL or digest key. Returns whether the key existed.
     pub async fn remove(&self, key: KeyHash) -> Result<bool, Fault> {
         let store = self.clone();
-        blocking("remove", move || Ok(store.forget_all(&[key], |_| true)? > 0)).await
+        blocking("remove", move || Ok(store.remove_keys(&[key], |_| true)? > 0)).await
     }
 
-    /// Removes those `keys` whose entries match `is_meant`, like [`Self::remove`], and returns their number. Waits for
-    /// the removals to be written, so that a crash cannot undo them.
+    /// Removes those `keys` whose entries match `is_selected`, like [`Self::remove`], and returns their number. Waits
+    /// for the removals to be written, so that a crash cannot undo them.
     pub async fn remove_where(
         &self,
         keys: Vec<KeyHash>,
-        is_meant: impl Fn(&Entry) -> bool + Send + 'static,
+        is_selected: impl Fn(&Entry) -> bool + Send + 'static,
     ) -> Result<u64, Fault> {
         let store = self.clone();
         blocking("remove", move || {
-            let removed = store.forget_all(&keys, &is_meant)?;
-            store.settle_removals();
+            let removed = store.remove_keys(&keys, &is_selected)?;
+            store.flush_removals();
             Ok(removed)
         })
         .await
     }
 
-    /// Removes all entries that match `is_meant` and whose URL starts with `prefix`, and returns their number. Waits
+    /// Removes all entries that match `is_selected` and whose URL starts with `prefix`, and returns their number. Waits
     /// for the removals to be written, so that a crash cannot undo them.
     pub async fn remove_prefix(
         &self,
         prefix: String,
-        is_meant: impl Fn(&Entry) -> bool + Send + 'static,
+        is_selected: impl Fn(&Entry) -> bool + Send + 'static,
     ) -> Result<u64, Fault> {
         let store = self.clone();
         blocking("purge", move || {
             let (mut keys, mut removed, mut failed) = (Vec::new(), 0, None);
             let mut remove = |keys: &mut Vec<KeyHash>| {
-                match store.forget_all(keys, &is_meant) {
+                match store.remove_keys(keys, &is_selected) {
                     Ok(count) => removed += count,
                     Err(fault) => failed = Some(fault),
                 }
@@ -61,27 +61,27 @@ impl Store {
             };
             let mut look = |entry: Arc<Entry>| {
                 keys.extend(entry.url.as_str().starts_with(&prefix).then_some(entry.key));
-                if keys.len() >= DELETED_AT_ONCE {
+                if keys.len() >= DELETE_BATCH {
                     remove(&mut keys);
                 }
             };
             store.0.index.pending_entries().into_iter().for_each(&mut look);
             store.for_all(look)?;
             remove(&mut keys);
-            store.settle_removals();
+            store.flush_removals();
             failed.map_or(Ok(removed), Err)
         })
         .await
     }
 
-    /// Removes those `keys` whose entries match `is_meant`, and returns their number. Blocks.
-    pub(super) fn forget_all(&self, keys: &[KeyHash], is_meant: impl Fn(&Entry) -> bool) -> Result<u64, Fault> {
+    /// Removes those `keys` whose entries match `is_selected`, and returns their number. Blocks.
+    pub(super) fn remove_keys(&self, keys: &[KeyHash], is_selected: impl Fn(&Entry) -> bool) -> Result<u64, Fault> {
         // Wait for any object that is being published, so that it is removed too.
-        let _naming = self.naming();
+        let _naming = self.lock_naming();
         let (mut removed, mut copies) = (0, Vec::new());
         for key in keys {
-            let Some(entry) = self.0.index.look_up(key)?.filter(|entry| is_meant(entry)) else { continue };
-            let names = [Some(entry.key), self.twin(&entry)];
+            let Some(entry) = self.0.index.look_up(key)?.filter(|entry| is_selected(entry)) else { continue };
+            let names = [Some(entry.key), self.linked_entry(&entry)];
             removed += u64::from(self.remove_entry(&entry));
             // Delete the entry files now. If the entry is not indexed yet, the scan after a crash would restore it from
             // them.
@@ -95,10 +95,10 @@ impl Store {
     /// removed. Blocks on the disk if the index is not in memory.
     pub(super) fn remove_entry(&self, entry: &Entry) -> bool {
         let mut removed = false;
-        for key in [Some(entry.key), self.twin(entry)].into_iter().flatten() {
-            let order = self.order();
+        for key in [Some(entry.key), self.linked_entry(entry)].into_iter().flatten() {
+            let order = self.lock_order();
             // Also remove a key whose index entry cannot be read, because its object may be damaged.
-            if self.names(&order, &key, &entry.object).unwrap_or(true) {
+            if self.key_refers_to(&order, &key, &entry.object).unwrap_or(true) {
                 self.0.hot.remove(&key);
                 self.touched().remove(&key);
                 self.change(&order, Change::Remove(key));
@@ -109,7 +109,7 @@ impl Store {
     }
 
     /// Blocks until all removals so far are written to the index, for at most ten seconds.
-    pub(super) fn settle_removals(&self) {
+    pub(super) fn flush_removals(&self) {
         let mut removed = self.0.index.pending_removals();
         for _ in 0..2000 {
             removed.retain(|key| self.0.index.is_being_removed(key));

@@ -1,7 +1,7 @@
 //! Verifies every object once a month, to find damage while upstream still has the file.
 //!
 //! Keys are hashes and therefore evenly distributed. An object's position in the key space determines when in the month
-//! it is due. This spreads the work evenly, and only the two numbers in a [`Round`] must survive a restart.
+//! it is due. This spreads the work evenly, and only the two numbers in a [`ScrubProgress`] must survive a restart.
 
 use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::files::{sealed, unsealed};
+use super::files::{verify_checksum, with_checksum};
 use super::{Blob, Entry, Inner, Store};
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 
 /// Duration of one pass over all objects.
-const ROUND: Duration = Duration::from_secs(30 * 24 * 3600);
+const SCRUB_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Maximum read rate in bytes per second. It matters when many objects are overdue, such as after downtime.
 const RATE_MAX: u64 = 4 * 1024 * 1024;
 
 /// Interval at which progress is saved.
-const SAVE_EVERY: Duration = Duration::from_secs(10 * 60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// Delay before scrubbing begins, so that it does not compete with startup for the disk.
 const START_WAIT: Duration = Duration::from_secs(60);
@@ -32,13 +32,13 @@ const WAIT_MAX: Duration = Duration::from_secs(3600);
 
 /// The progress of one pass over all objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Round {
+struct ScrubProgress {
     started: Timestamp,
     /// The next key to verify, as a number, or `None` if the pass is complete.
     next: Option<u128>,
 }
 
-impl Round {
+impl ScrubProgress {
     fn new(now: Timestamp) -> Self {
         Self { started: now, next: Some(0) }
     }
@@ -47,12 +47,12 @@ impl Round {
     fn due(&self, key: u128) -> Timestamp {
         // The top 16 bits of the key select one of 65,536 time slots.
         let part = u32::try_from(key >> 112).unwrap_or(u32::MAX);
-        self.started + ROUND / 65_536 * part
+        self.started + SCRUB_PERIOD / 65_536 * part
     }
 
     /// Returns the round in effect at `now`. A new round starts once this one is complete and its month has passed.
     fn at(self, now: Timestamp) -> Self {
-        let over = self.next.is_none() && now.since(self.started) >= ROUND;
+        let over = self.next.is_none() && now.since(self.started) >= SCRUB_PERIOD;
         // A start time in the future means that the clock is or was wrong, so start again.
         if over || self.started > now { Self::new(now) } else { self }
     }
@@ -72,7 +72,7 @@ pub(super) fn run(store: &Weak<Inner>, stop: &Receiver<()>) {
         if !stopped {
             wait = store.scrub(current, |nap| !matches!(stop.recv_timeout(nap), Err(RecvTimeoutError::Timeout)));
         }
-        if stopped || now.since(saved_at) >= SAVE_EVERY {
+        if stopped || now.since(saved_at) >= SAVE_INTERVAL {
             saved_at = now;
             store.save_round(current);
         }
@@ -83,28 +83,28 @@ pub(super) fn run(store: &Weak<Inner>, stop: &Receiver<()>) {
 }
 
 impl Store {
-    fn load_round(&self) -> Round {
+    fn load_round(&self) -> ScrubProgress {
         let saved = std::fs::read(self.0.files.path("scrub")).ok();
-        let round = saved.and_then(|bytes| postcard::from_bytes(unsealed(&bytes)?).ok());
-        round.unwrap_or_else(|| Round::new(self.0.clock.now()))
+        let round = saved.and_then(|bytes| postcard::from_bytes(verify_checksum(&bytes)?).ok());
+        round.unwrap_or_else(|| ScrubProgress::new(self.0.clock.now()))
     }
 
-    fn save_round(&self, round: &Round) {
+    fn save_round(&self, round: &ScrubProgress) {
         // Errors are ignored, because lost progress only causes objects to be verified again.
         if let Ok(bytes) = postcard::to_allocvec(round) {
-            let _ = self.0.files.write_whole(&self.0.files.path("scrub"), &sealed(&bytes));
+            let _ = self.0.files.write_atomically(&self.0.files.path("scrub"), &with_checksum(&bytes));
         }
     }
 
     /// Verifies the next object if it is due, and returns how long to wait before the next call. `nap` sleeps and
     /// returns true if scrubbing should stop.
-    fn scrub(&self, round: &mut Round, mut nap: impl FnMut(Duration) -> bool) -> Duration {
+    fn scrub(&self, round: &mut ScrubProgress, mut nap: impl FnMut(Duration) -> bool) -> Duration {
         let now = self.0.clock.now();
         if *round != round.at(now) {
             *round = round.at(now);
             self.check_index(true);
         }
-        let Some(from) = round.next else { return (round.started + ROUND).since(now) };
+        let Some(from) = round.next else { return (round.started + SCRUB_PERIOD).since(now) };
         let mut found = None;
         let walked = self.0.index.walk(KeyHash(from.to_be_bytes()), |entry| {
             found = Some(entry);
@@ -151,23 +151,23 @@ mod tests {
 
     #[test]
     fn keys_are_due_evenly_over_the_month() {
-        let round = Round::new(Timestamp(1000));
+        let round = ScrubProgress::new(Timestamp(1000));
         assert_eq!(round.due(0), Timestamp(1000));
         let middle = round.due(u128::MAX / 2 + 1).since(round.started);
-        assert!(middle.abs_diff(ROUND / 2) < Duration::from_secs(60), "{middle:?}");
+        assert!(middle.abs_diff(SCRUB_PERIOD / 2) < Duration::from_secs(60), "{middle:?}");
         let last = round.due(u128::MAX).since(round.started);
-        assert!(last < ROUND && ROUND - last < Duration::from_secs(60), "{last:?}");
+        assert!(last < SCRUB_PERIOD && SCRUB_PERIOD - last < Duration::from_secs(60), "{last:?}");
     }
 
     #[test]
     fn round_restarts_after_a_month_or_when_clock_goes_back() {
-        let (start, late) = (Timestamp(5), Timestamp(5) + ROUND);
-        let round = Round { started: start, next: Some(7) };
+        let (start, late) = (Timestamp(5), Timestamp(5) + SCRUB_PERIOD);
+        let round = ScrubProgress { started: start, next: Some(7) };
         assert_eq!(round.at(late), round, "it is late, and goes on where it is");
-        let done = Round { next: None, ..round };
+        let done = ScrubProgress { next: None, ..round };
         assert_eq!(done.at(Timestamp(late.0 - 1)), done);
-        assert_eq!(done.at(late), Round::new(late));
-        assert_eq!(Round::new(late).at(start), Round::new(start));
+        assert_eq!(done.at(late), ScrubProgress::new(late));
+        assert_eq!(ScrubProgress::new(late).at(start), ScrubProgress::new(start));
     }
 
     #[tokio::test]
@@ -177,10 +177,10 @@ mod tests {
         for i in 0..20u8 {
             put(&store, &format!("http://example.org/p{i}"), &vec![i; 100_000]).await;
         }
-        store.settle();
+        store.flush();
         flip(&store, "http://example.org/p3", 70_000);
         let start = clock.now();
-        store.save_round(&Round::new(start));
+        store.save_round(&ScrubProgress::new(start));
         let (mut napped, mut hours_with_work) = (Duration::ZERO, 0);
         for hour in 0..=30 * 24 {
             if hour % 100 == 0 {
@@ -200,11 +200,11 @@ mod tests {
             store.save_round(&round);
             clock.advance(Duration::from_secs(3600));
         }
-        assert_eq!(store.load_round(), Round::new(start + ROUND), "the next round has begun");
+        assert_eq!(store.load_round(), ScrubProgress::new(start + SCRUB_PERIOD), "the next round has begun");
         assert!(hours_with_work > 15, "the work was spread: {hours_with_work}");
         // Only the 19 intact objects count towards the rate limit.
         assert_eq!(napped, Duration::from_millis(100_000 * 1000 / RATE_MAX) * 19);
-        store.settle();
+        store.flush();
         assert_eq!(store.usage().objects, 19);
     }
 
@@ -213,9 +213,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (store, clock) = store_in(&dir);
         put(&store, "http://example.org/p", &vec![1; 100_000]).await;
-        store.settle();
-        let mut round = Round::new(clock.now());
-        clock.advance(ROUND);
+        store.flush();
+        let mut round = ScrubProgress::new(clock.now());
+        clock.advance(SCRUB_PERIOD);
         let before = round;
         assert_eq!(store.scrub(&mut round, |_| true), Duration::ZERO);
         assert_eq!(round, before);

@@ -22,14 +22,14 @@ pub(super) fn store_in(dir: &TempDir) -> (Store, Clock) {
     (Store::open(options(dir, &clock)).unwrap(), clock)
 }
 
-pub(super) fn plan(url: &str, total: Option<u64>) -> Plan {
+pub(super) fn plan(url: &str, total: Option<u64>) -> ObjectPlan {
     let url = Url::parse(url).unwrap();
-    let head = Head { status: http::StatusCode::OK, fields: http::HeaderMap::new() };
-    Plan { key: url.key_hash(), url, class: Class::Package, head, total, digest: None, confirmed_at: None }
+    let head = Head { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
+    ObjectPlan { key: url.key_hash(), url, class: Class::Package, head, total, digest: None, confirmed_at: None }
 }
 
 /// Returns a complete download that has not been published yet.
-fn sealed(store: &Store, url: &str, content: &[u8]) -> Arc<Growing> {
+fn sealed(store: &Store, url: &str, content: &[u8]) -> Arc<PartialObject> {
     let growing = store.begin(plan(url, Some(content.len() as u64))).unwrap();
     growing.write_at(0, content).unwrap();
     growing.hash_available().unwrap();
@@ -74,13 +74,13 @@ async fn slow_disk_does_not_block_publishing() {
     for name in [A, B, "http://example.org/c"] {
         written.push(put(&store, name, name.as_bytes()).await);
     }
-    let is_on_disk = |entry: &Arc<Entry>| store.0.index.names(&entry.object);
+    let is_on_disk = |entry: &Arc<Entry>| store.0.index.references(&entry.object);
     while !is_on_disk(&written[2]) {
         tokio::task::yield_now().await;
     }
     assert_eq!(written.iter().map(is_on_disk).collect::<Vec<_>>(), [false, true, true]);
     drop(go_on);
-    store.settle();
+    store.flush();
     assert!(written.iter().all(is_on_disk));
 }
 
@@ -89,8 +89,8 @@ async fn slow_disk_does_not_block_publishing() {
 async fn every_newly_visible_entry_is_counted() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let mut before = store.revealed();
-    let mut has_changed = || std::mem::replace(&mut before, store.revealed()) != store.revealed();
+    let mut before = store.publish_count();
+    let mut has_changed = || std::mem::replace(&mut before, store.publish_count()) != store.publish_count();
     assert!(store.lookup(key(A)).await.unwrap().is_none() && !has_changed());
     let growing = store.begin(plan(A, Some(10))).unwrap();
     growing.write_at(0, &[1; 10]).unwrap();
@@ -100,14 +100,17 @@ async fn every_newly_visible_entry_is_counted() {
     assert!(has_changed());
     store.link(&entry, key(B), Url::parse(B).unwrap()).await.unwrap();
     assert!(has_changed());
-    store.settle();
+    store.flush();
     // Objects can be counted a second time when they are written to the index.
     has_changed();
     assert!(store.lookup(key(B)).await.unwrap().is_some() && !has_changed());
     drop(growing);
     drop(store);
     let (store, _) = store_in(&dir);
-    assert!(store.lookup(key(A)).await.unwrap().is_some() && store.revealed() == 0, "what was there at the start was");
+    assert!(
+        store.lookup(key(A)).await.unwrap().is_some() && store.publish_count() == 0,
+        "what was there at the start was"
+    );
 }
 
 #[tokio::test]
@@ -117,14 +120,14 @@ async fn usage_statistics_are_written_before_shutdown() {
     for url in [A, B] {
         put(&store, url, &[7; 1000]).await;
     }
-    store.settle();
+    store.flush();
     let on_disk = |url: &str| store.0.index.look_up(&key(url)).unwrap().unwrap();
     for _ in 0..10 {
         clock.advance(Duration::from_secs(61));
         store.touch(&store.lookup_hot(&key(A)).unwrap().entry, clock.now());
     }
     let entry = store.lookup(key(B)).await.unwrap().unwrap();
-    store.confirm(&entry, None);
+    store.mark_revalidated(&entry, None);
     assert_eq!(on_disk(A).uses(), 1, "not yet");
     store.flush_touched();
     assert_eq!((on_disk(A).uses(), on_disk(A).used_at()), (11, clock.now()));
@@ -165,16 +168,19 @@ async fn future_revalidation_time_is_reset() {
 async fn miss_needs_no_disk_access_after_full_index_read() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    assert!(store.0.index.lacks(&key(A)), "it is empty");
+    assert!(store.0.index.is_definitely_absent(&key(A)), "it is empty");
     put(&store, A, b"a").await;
-    assert!(!store.0.index.lacks(&key(A)) && store.0.index.lacks(&key(B)));
+    assert!(!store.0.index.is_definitely_absent(&key(A)) && store.0.index.is_definitely_absent(&key(B)));
     store.close();
     drop(store);
     let store = Store::open(options(&dir, &clock)).unwrap();
-    assert!(!store.0.index.lacks(&key(A)) && !store.0.index.lacks(&key(B)), "nobody has looked yet");
+    assert!(
+        !store.0.index.is_definitely_absent(&key(A)) && !store.0.index.is_definitely_absent(&key(B)),
+        "nobody has looked yet"
+    );
     assert!(store.lookup(key(A)).await.unwrap().is_some() && store.lookup(key(B)).await.unwrap().is_none());
     store.each(|_| {}).unwrap();
-    assert!(store.0.index.lacks(&key(B)) && !store.0.index.lacks(&key(A)));
+    assert!(store.0.index.is_definitely_absent(&key(B)) && !store.0.index.is_definitely_absent(&key(A)));
     assert!(store.lookup(key(A)).await.unwrap().is_some() && store.lookup(key(B)).await.unwrap().is_none());
     put(&store, B, b"b").await;
     assert!(store.lookup(key(B)).await.unwrap().is_some());
@@ -223,7 +229,7 @@ async fn orphaned_objects_are_removed_after_crash() {
     let kept = put(&store, A, &[1; 200_000]).await;
     put(&store, "http://example.org/same", &[1; 200_000]).await;
     let orphan = put(&store, B, &[2; 200_000]).await;
-    store.settle();
+    store.flush();
     let files = store.0.files.clone();
     // Simulate a crash: the clean shutdown marker is missing, and so is the entry of one object.
     drop(store);
@@ -238,7 +244,7 @@ async fn orphaned_objects_are_removed_after_crash() {
     };
     store.reconcile();
     assert!(!files.object(&orphan.object).exists() && !files.values(&orphan.object).exists());
-    store.settle();
+    store.flush();
     assert_eq!(store.usage().objects, 1);
     let entry = store.lookup(key(A)).await.unwrap().unwrap();
     assert_eq!(entry.object, kept.object);
@@ -254,10 +260,10 @@ async fn object_published_during_scan_is_kept() {
     let record_path = files.entry(&entry.object, &entry.key);
     // The entry file has been written, and the object is renamed into place before the lock is released.
     let aside = dir.path().join("aside");
-    let naming = store.naming();
+    let naming = store.lock_naming();
     std::fs::rename(files.object(&entry.object), &aside).unwrap();
     std::thread::scope(|scope| {
-        let scan = scope.spawn(|| files.scan(|path| store.take_in(path)).unwrap());
+        let scan = scope.spawn(|| files.scan(|path| store.add_scanned_entry(path)).unwrap());
         std::fs::rename(&aside, files.object(&entry.object)).unwrap();
         drop(naming);
         scan.join().unwrap();
@@ -271,7 +277,7 @@ async fn object_published_during_scan_is_kept() {
     files.remove_orphans(arrive, |_| false).unwrap();
     assert!(files.object(&entry.object).exists());
     std::fs::remove_file(files.object(&entry.object)).unwrap();
-    files.scan(|path| store.take_in(path)).unwrap();
+    files.scan(|path| store.add_scanned_entry(path)).unwrap();
     assert!(!files.entry(&entry.object, &entry.key).exists());
 }
 
@@ -284,14 +290,14 @@ async fn entry_removed_during_scan_is_not_restored() {
     let copy = std::fs::read(&path).unwrap();
     let blob = Arc::new(Blob::open(&store.0.files, &entry, store.clock()).unwrap());
     store.remove_entry(&entry);
-    store.take_in(&path);
+    store.add_scanned_entry(&path);
     assert!(store.lookup(entry.key).await.unwrap().is_none());
     // Opening or syncing the object in the meantime must not restore it either.
     store.keep_hot(&entry, &blob);
     store.put_or_delete(&entry);
     assert!(store.lookup_hot(&entry.key).is_none() && store.lookup(entry.key).await.unwrap().is_none());
     // An entry file is added to the index if its key is unknown.
-    store.settle();
+    store.flush();
     let again = put(&store, B, &[1; 1000]).await;
     assert_eq!(again.object, entry.object);
     // A removal is complete once the entry file has been deleted.
@@ -299,7 +305,7 @@ async fn entry_removed_during_scan_is_not_restored() {
         std::thread::yield_now();
     }
     std::fs::write(&path, copy).unwrap();
-    store.take_in(&path);
+    store.add_scanned_entry(&path);
     assert!(store.lookup(entry.key).await.unwrap().is_some());
 }
 
@@ -308,16 +314,16 @@ async fn revalidation_does_not_restore_removed_entry() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let mut head = plan(A, None).head;
-    head.fields.insert("x-served", http::HeaderValue::from_static("2"));
+    head.headers.insert("x-served", http::HeaderValue::from_static("2"));
     let old = put(&store, A, b"old").await;
     let new = put(&store, A, b"new").await;
     let known = || store.0.index.look_up(&key(A)).unwrap();
-    store.confirm(&old, Some(head.clone()));
+    store.mark_revalidated(&old, Some(head.clone()));
     assert_eq!(known().unwrap().object, new.object);
-    store.confirm(&new, Some(head.clone()));
+    store.mark_revalidated(&new, Some(head.clone()));
     assert_eq!(known().unwrap().head, head);
     assert!(store.remove(key(A)).await.unwrap());
-    store.confirm(&new, Some(head));
+    store.mark_revalidated(&new, Some(head));
     assert!(known().is_none());
 }
 
@@ -339,10 +345,10 @@ fn removal_includes_object_being_published() {
     let (store, clock) = store_in(&dir);
     let entry = Arc::new(Entry::new(&plan(A, Some(1)), ObjectId([1; 32]), 1, clock.now()));
     // The files have been renamed into place, but lookups do not see the entry yet.
-    let naming = store.naming();
+    let naming = store.lock_naming();
     let (done, removal) = channel();
     std::thread::scope(|scope| {
-        scope.spawn(|| done.send(store.forget_all(&[entry.key], |_| true).unwrap() > 0));
+        scope.spawn(|| done.send(store.remove_keys(&[entry.key], |_| true).unwrap() > 0));
         assert!(removal.recv_timeout(Duration::from_millis(50)).is_err(), "it waits");
         store.announce(&entry, None);
         drop(naming);
@@ -356,7 +362,7 @@ async fn purge_is_persisted_before_it_returns() {
     let (store, _) = store_in(&dir);
     // One object is indexed, and the other is still waiting to be synced.
     let known = put(&store, A, b"a").await;
-    store.settle();
+    store.flush();
     let (waiting, _) = sealed(&store, B, b"b").publish_now().unwrap();
     assert_eq!(store.remove_where(vec![known.key, waiting.key], |_| true).await.unwrap(), 2);
     for entry in [known, waiting] {
@@ -369,22 +375,22 @@ async fn scan_keeps_newer_of_two_versions_after_crash() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let old = put(&store, A, b"old").await;
-    store.settle();
+    store.flush();
     let old_path = store.0.files.entry(&old.object, &old.key);
     let copy = std::fs::read(&old_path).unwrap();
     clock.advance(Duration::from_secs(1));
     let (new, _) = sealed(&store, A, b"new").publish_now().unwrap();
     let known = || store.0.index.look_up(&key(A)).unwrap().unwrap().object;
     // Simulate a crash before the index was written.
-    store.0.index.forget_pending(&[Change::Put(new.clone())]);
+    store.0.index.clear_pending(&[Change::Put(new.clone())]);
     assert_eq!(known(), old.object);
-    store.take_in(&store.0.files.entry(&new.object, &new.key));
+    store.add_scanned_entry(&store.0.files.entry(&new.object, &new.key));
     assert_eq!(known(), new.object);
-    store.settle();
+    store.flush();
     assert!(known() == new.object && !old_path.exists());
     // Simulate a crash before the files of the older version were deleted.
     std::fs::write(&old_path, copy).unwrap();
-    store.take_in(&old_path);
+    store.add_scanned_entry(&old_path);
     assert!(known() == new.object && !old_path.exists());
 }
 
@@ -406,7 +412,7 @@ async fn object_removed_before_sync_leaves_no_files() {
     let same = publish(&[2; 200_000]);
     store.put_or_delete(&newer);
     store.put_or_delete(&same);
-    store.settle();
+    store.flush();
     assert_eq!((left(&same), store.usage().objects), (3, 1));
     let removed = publish(&[3; 200_000]);
     store.remove_entry(&removed);
@@ -440,7 +446,7 @@ fn only_resumable_downloads_survive_restart() {
         3,
         "a file, its record, and the new one"
     );
-    assert!(store.take_up(key(A)).is_some() && store.take_up(key(B)).is_none());
+    assert!(store.resume_partial(key(A)).is_some() && store.resume_partial(key(B)).is_none());
     began.write_at(0, &[2; 1000]).unwrap();
     began.seal(1000).unwrap();
     assert!(began.publish().is_ok());
@@ -463,7 +469,7 @@ async fn interrupted_downloads_count_as_used_and_are_evicted_first() {
     };
     put(&store, A, &[7; 1_000_000]).await;
     (0..5).for_each(break_off);
-    store.settle();
+    store.flush();
     let used = 5 * PIECE + 1_000_000;
     assert!((used..used + PIECE).contains(&store.usage().bytes), "{}", store.usage().bytes);
     store.close();
@@ -471,12 +477,12 @@ async fn interrupted_downloads_count_as_used_and_are_evicted_first() {
     let store = Store::open(options(&dir, &clock)).unwrap();
     assert!((used..used + PIECE).contains(&store.usage().bytes), "{}", store.usage().bytes);
     // A download that is resumed twice counts once, and becomes a leftover only after both handles are dropped.
-    let taken_up = store.take_up(key(&url(0))).unwrap();
-    drop(store.take_up(key(&url(0))).unwrap());
+    let resumed = store.resume_partial(key(&url(0))).unwrap();
+    drop(store.resume_partial(key(&url(0))).unwrap());
     assert!((used..used + PIECE).contains(&store.usage().bytes), "{}", store.usage().bytes);
     let new = store.begin(plan(B, Some(2 * PIECE))).unwrap();
     assert_eq!((left(&store), store.usage().evictions), (vec![0, 2, 3, 4], 0), "the oldest that is in nobody's hand");
-    drop((new, taken_up));
+    drop((new, resumed));
     // The leftovers have now gone unused for more than a week.
     clock.advance(Duration::from_secs(4 * 86_400 + 1));
     store.sweep_leftovers();
@@ -492,13 +498,13 @@ async fn bulk_changes_stay_bounded_and_do_not_deadlock() {
     let put = |i: usize, object: u8| {
         let plan = plan(&format!("http://example.org/many/{i}"), Some(1000));
         let entry = Entry::new(&plan, ObjectId([object; 32]), 1000, clock.now());
-        store.change(&store.order(), Change::Put(Arc::new(entry)));
+        store.change(&store.lock_order(), Change::Put(Arc::new(entry)));
     };
     put(0, 2);
-    store.settle();
-    // The first change leaves an unreferenced object. To delete it, the writer waits for the `naming` lock, which a
-    // scan holds while it adds entries. Later changes stay pending in the meantime.
-    let naming = store.naming();
+    store.flush();
+    // The first change leaves an unreferenced object. To delete it, the writer waits for the `lock_naming` lock, which
+    // a scan holds while it adds entries. Later changes stay pending in the meantime.
+    let naming = store.lock_naming();
     (0..MANY).for_each(|i| put(i, 1));
     assert_eq!(store.0.index.pending_len(), MANY);
     drop(naming);
@@ -518,10 +524,10 @@ async fn unwritten_entries_are_recovered_by_next_scan() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let entry = put(&store, A, &[1; 1000]).await;
-    store.settle();
+    store.flush();
     store.0.index.commit(&[Change::Remove(entry.key)]).unwrap();
     store.0.index.announce(&Change::Put(entry.clone()));
-    store.give_up(&[Change::Put(entry.clone())]);
+    store.discard_unwritten(&[Change::Put(entry.clone())]);
     assert!(store.lookup_hot(&entry.key).is_some() && store.0.index.is_unknown(&entry.key));
     store.close();
     drop(store);
@@ -573,18 +579,18 @@ async fn sole_copy_is_evicted_last_regardless_of_age() {
         for i in 0..more {
             put(&store, &url(&format!("{more}-"), i), &content(&more.to_string(), i)).await;
         }
-        store.settle();
+        store.flush();
         assert_eq!(gone(), expected, "{more} more");
     }
     let (size, copy) = (PIECE as u64, key(&url("spare", 0)));
-    assert!(store.has_room_for_duplicate(&copy, size), "in the place of another");
-    assert!(!store.has_room_for_duplicate(&copy, 2 * size));
-    assert!(store.has_room_for_duplicate(&key(A), 2 * size), "nobody else has it");
-    store.settle();
+    assert!(store.make_space_for_duplicate(&copy, size), "in the place of another");
+    assert!(!store.make_space_for_duplicate(&copy, 2 * size));
+    assert!(store.make_space_for_duplicate(&key(A), 2 * size), "nobody else has it");
+    store.flush();
     assert_eq!(gone(), [0, 20, 20]);
     put(&store, A, &content("a", 0)).await;
     put(&store, B, &content("b", 0)).await;
-    store.settle();
+    store.flush();
     assert_eq!(store.usage().objects, 64, "at last they go as they are worth");
 }
 
@@ -596,10 +602,10 @@ async fn excess_is_evicted_in_background() {
     for i in 0..50u8 {
         put(&store, &format!("http://example.org/{i}"), &vec![i; PIECE as usize]).await;
     }
-    store.settle();
+    store.flush();
     // From now on, the cache can hold 14 objects.
     let evictor = store.0.evictor.lock().take();
-    store.set_aside(50 * PIECE);
+    store.set_external_bytes(50 * PIECE);
     drop(store.begin(plan(A, Some(PIECE))).unwrap());
     assert!((1..=2).contains(&store.usage().evictions), "as much as comes: {}", store.usage().evictions);
     *store.0.evictor.lock() = evictor;
@@ -620,9 +626,9 @@ async fn excess_is_evicted_in_background() {
 
 #[test]
 fn only_a_held_lock_prevents_opening_the_store() {
-    let folder = Path::new("/cache");
-    assert!(may_be_used(Ok(()), folder).is_ok() && may_be_used(Err(Errno::NOLCK), folder).is_ok());
-    let refused = may_be_used(Err(Errno::WOULDBLOCK), folder).unwrap_err();
+    let dir = Path::new("/cache");
+    assert!(check_usable(Ok(()), dir).is_ok() && check_usable(Err(Errno::NOLCK), dir).is_ok());
+    let refused = check_usable(Err(Errno::WOULDBLOCK), dir).unwrap_err();
     assert!(refused.to_string().contains("another imirror process is using the cache directory /cache"), "{refused}");
 }
 
@@ -631,7 +637,7 @@ async fn unrelated_read_error_is_not_treated_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let entry = put(&store, A, &[7; 100_000]).await;
-    store.settle();
+    store.flush();
     let is_known = || store.0.index.look_up(&entry.key).unwrap().is_some();
     let fault = |error: Errno| {
         let error = std::io::Error::from(error);
@@ -676,7 +682,7 @@ async fn digest_key_is_evicted_with_the_last_url() {
     let digest_key = entry.digest.as_ref().unwrap().content_key().unwrap();
     store.0.hot.remove(&key(A));
     let mirrored = store.link(&entry, key(B), Url::parse(B).unwrap()).await.unwrap();
-    store.settle();
+    store.flush();
     let is_stored = |key| store.0.index.look_up(&key).unwrap().is_some();
 
     // A reader protects the second URL from eviction.

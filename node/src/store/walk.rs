@@ -24,16 +24,16 @@ pub struct VerifyReport {
 impl Store {
     /// Calls `each` for every entry, in key order. Blocks until all entries have been read.
     pub fn each(&self, each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
-        self.settle();
+        self.flush();
         self.for_all(each)
     }
 
     /// Reports every entry to the watcher. Blocks like [`Self::each`].
-    pub fn tell_all(&self) -> Result<(), Fault> {
+    pub fn report_all_entries(&self) -> Result<(), Fault> {
         let Some(watcher) = self.0.watcher.get() else { return Ok(()) };
         self.for_all(|entry| {
             // The entry may have been removed since it was read.
-            let _order = self.order();
+            let _order = self.lock_order();
             if self.0.index.look_up(&entry.key).is_ok_and(|known| known.is_some()) {
                 watcher.stored(&entry);
                 self.0.large.stored(&entry);
@@ -45,7 +45,7 @@ impl Store {
     pub async fn verify(&self, progress: impl Fn(&VerifyReport) + Send + 'static) -> Result<VerifyReport, Fault> {
         let store = self.clone();
         blocking("verify", move || {
-            store.settle();
+            store.flush();
             let (mut report, mut whole) = (VerifyReport::default(), HashSet::new());
             store.for_all(|entry| {
                 // Most objects have two keys but need to be verified only once.
@@ -79,7 +79,7 @@ impl Store {
                 each(entry);
             }
         }
-        self.0.index.has_been_read();
+        self.0.index.mark_fully_read();
         Ok(())
     }
 }

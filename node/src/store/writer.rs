@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::changes::CHANGES_MAX;
 use super::index::Change;
-use super::lookup::TOUCH_EVERY;
+use super::lookup::TOUCH_INTERVAL;
 use super::{Inner, Store};
 
 /// How long the writer waits for more changes to write in the same batch.
@@ -22,7 +22,7 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
     let mut failing = false;
     let mut flushed_at = None;
     loop {
-        let ended = match queue.recv_timeout(if failing { RETRY_WAIT } else { TOUCH_EVERY }) {
+        let ended = match queue.recv_timeout(if failing { RETRY_WAIT } else { TOUCH_INTERVAL }) {
             Ok(change) => {
                 batch.push(change);
                 std::thread::sleep(BATCH_WAIT);
@@ -38,7 +38,7 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
             batch.clear();
         } else {
             let surplus = batch.len().saturating_sub(CHANGES_MAX);
-            store.give_up(&batch[..surplus]);
+            store.discard_unwritten(&batch[..surplus]);
             batch.drain(..surplus);
         }
         if failing == written {
@@ -51,13 +51,13 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
         store.refill_index();
         store.enforce_limit();
         let now = store.0.clock.now();
-        if ended || now.since(*flushed_at.get_or_insert(now)) >= TOUCH_EVERY {
+        if ended || now.since(*flushed_at.get_or_insert(now)) >= TOUCH_INTERVAL {
             flushed_at = Some(now);
             if written {
                 store.flush_touched();
             }
             store.sweep_leftovers();
-            store.try_again();
+            store.retry_disk();
         }
         if ended {
             return written;
@@ -84,7 +84,7 @@ impl Store {
             let mut touched = self.touched();
             let all = touched.values().cloned().map(Change::Touch).collect();
             // Keep recently used entries, because `touch` does not register an entry again while it is in constant use.
-            touched.retain(|_, entry| now.since(entry.used_at()) <= TOUCH_EVERY);
+            touched.retain(|_, entry| now.since(entry.used_at()) <= TOUCH_INTERVAL);
             all
         };
         for batch in touched.chunks(CHANGES_MAX) {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::status::Request;
-use super::{Record, format, past};
+use super::{Record, format, log_search};
 use crate::config;
 use crate::fault::Fault;
 
@@ -29,7 +29,7 @@ const FILE_MAX: u64 = 256 * 1024 * 1024;
 
 /// How long the writer collects lines before writing them. Batching reduces the number of writes, and the number of
 /// times that a request has to wake the writer.
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// A handle to the access log. Dropping it writes the queued lines.
 #[derive(Debug)]
@@ -86,11 +86,11 @@ impl AccessLog {
         LINE.with_borrow_mut(|line| {
             line.clear();
             format::line(self.form, record, line);
-            self.hand_over(line.as_bytes());
+            self.enqueue(line.as_bytes());
         });
     }
 
-    fn hand_over(&self, line: &[u8]) {
+    fn enqueue(&self, line: &[u8]) {
         let mut queue = self.shared.queue();
         if queue.pending.len() + line.len() > PENDING_MAX {
             drop(queue);
@@ -120,7 +120,7 @@ impl AccessLog {
     /// Blocks on the disk.
     pub fn search(&self, part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
         self.flush();
-        past::search(&[&older(&self.path), &self.path], part, wanted)
+        log_search::search(&[&rotated_path(&self.path), &self.path], part, wanted)
     }
 
     /// Blocks until all queued lines have been written.
@@ -149,14 +149,14 @@ impl Shared {
         self.queue.lock()
     }
 
-    /// Waits for work, then keeps collecting lines for up to `GATHER`. Returns early if the queue is a quarter full, or
-    /// if the log is being flushed or closed.
-    fn gather(&self) -> MutexGuard<'_, Queue> {
+    /// Waits for work, then keeps collecting lines for up to `BATCH_DELAY`. Returns early if the queue is a quarter
+    /// full, or if the log is being flushed or closed.
+    fn collect_batch(&self) -> MutexGuard<'_, Queue> {
         let idle = |q: &mut Queue| q.pending.is_empty() && !q.reopen && !q.closing && !q.flush;
         let gathering = |q: &mut Queue| q.pending.len() < PENDING_MAX / 4 && !q.closing && !q.flush;
         let mut queue = self.queue();
         self.work.wait_while(&mut queue, idle);
-        self.work.wait_while_for(&mut queue, gathering, GATHER);
+        self.work.wait_while_for(&mut queue, gathering, BATCH_DELAY);
         queue
     }
 }
@@ -166,7 +166,7 @@ fn write_until_closed(shared: &Shared, mut output: Output) {
     let mut lines = Vec::new();
     let mut failing = false;
     loop {
-        let mut queue = shared.gather();
+        let mut queue = shared.collect_batch();
         let (reopen, closing) = (queue.reopen, queue.closing);
         std::mem::swap(&mut queue.pending, &mut lines);
         queue.writing = true;
@@ -200,7 +200,7 @@ fn write_until_closed(shared: &Shared, mut output: Output) {
 }
 
 /// Returns the path of the rotated log file, which is `path` with `.1` appended.
-fn older(path: &Path) -> PathBuf {
+fn rotated_path(path: &Path) -> PathBuf {
     let mut older = path.to_owned().into_os_string();
     older.push(".1");
     older.into()
@@ -228,7 +228,7 @@ impl Output {
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         if self.len > FILE_MAX {
-            std::fs::rename(&self.path, older(&self.path))?;
+            std::fs::rename(&self.path, rotated_path(&self.path))?;
             self.reopen()?;
         }
         self.file.write_all(lines)?;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use super::exposition::Page;
+use super::exposition::MetricsPage;
 
 /// The number of shards per counter. If there are more threads than this, some of them share a shard.
 const SHARDS: usize = 8;
@@ -20,7 +20,7 @@ type Labels = Vec<(&'static str, &'static str)>;
 /// A metric that can be exported to Prometheus. Every series is exported from startup, with a value of zero. Prometheus
 /// detects an increase only relative to an earlier sample, so it would otherwise miss the first event.
 pub(super) trait Metric {
-    fn export(&self, page: &mut Page);
+    fn export(&self, page: &mut MetricsPage);
 }
 
 /// A counter with one value for each of `N` fixed label combinations.
@@ -69,7 +69,7 @@ impl<const N: usize> Counter<N> {
 }
 
 impl<const N: usize> Metric for Counter<N> {
-    fn export(&self, page: &mut Page) {
+    fn export(&self, page: &mut MetricsPage) {
         page.family(self.name, "counter", self.help);
         for place in 0..N {
             page.sample(&(self.labels)(place), self.count(place));
@@ -80,37 +80,37 @@ impl<const N: usize> Metric for Counter<N> {
 fn own_shard() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
-        static MINE: Cell<usize> = Cell::new(NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
+        static THREAD_SHARD: Cell<usize> = Cell::new(NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
     }
-    MINE.get()
+    THREAD_SHARD.get()
 }
 
 /// A counter with one series per value of a single label. It takes a lock, so it suits rare events only. Label values
 /// that were not declared in advance are counted too.
 #[derive(Debug)]
-pub(super) struct WordCounter {
+pub(super) struct LabelCounter {
     name: &'static str,
     help: &'static str,
     label: &'static str,
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-impl WordCounter {
+impl LabelCounter {
     pub(super) fn new(name: &'static str, help: &'static str, label: &'static str, words: &[&'static str]) -> Self {
         let counts = words.iter().map(|word| (*word, 0)).collect();
         Self { name, help, label, counts: Mutex::new(counts) }
     }
 
-    pub(super) fn add(&self, word: &'static str) {
-        *self.counts.lock().entry(word).or_default() += 1;
+    pub(super) fn add(&self, label: &'static str) {
+        *self.counts.lock().entry(label).or_default() += 1;
     }
 }
 
-impl Metric for WordCounter {
-    fn export(&self, page: &mut Page) {
+impl Metric for LabelCounter {
+    fn export(&self, page: &mut MetricsPage) {
         page.family(self.name, "counter", self.help);
-        for (word, count) in self.counts.lock().iter() {
-            page.sample(&[(self.label, word)], count);
+        for (label, count) in self.counts.lock().iter() {
+            page.sample(&[(self.label, label)], count);
         }
     }
 }
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     fn exported(metric: &dyn Metric) -> Vec<String> {
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         metric.export(&mut page);
         page.into_text().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
     }
@@ -145,7 +145,7 @@ mod tests {
     fn series_are_exported_as_zero_before_the_first_event() {
         let labels = |place| vec![("kind", ["x", "y"][place])];
         let counter = Counter::<2>::labelled("b_total", "B.", labels);
-        let words = WordCounter::new("c_total", "C.", "cause", &["corrupt"]);
+        let words = LabelCounter::new("c_total", "C.", "cause", &["corrupt"]);
         assert_eq!(exported(&counter), ["b_total{kind=\"x\"} 0", "b_total{kind=\"y\"} 0"]);
         assert_eq!(exported(&words), ["c_total{cause=\"corrupt\"} 0"]);
         words.add("new");

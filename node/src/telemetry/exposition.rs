@@ -4,13 +4,13 @@ use std::fmt::{Display, Write};
 
 /// Builds a metrics page. Each metric family must be started before its samples are added.
 #[derive(Debug, Default)]
-pub(super) struct Page {
+pub(super) struct MetricsPage {
     text: String,
     /// The name of the current metric family.
     family: &'static str,
 }
 
-impl Page {
+impl MetricsPage {
     pub(super) fn family(&mut self, name: &'static str, kind: &str, help: &str) {
         self.family = name;
         // Writing to a `String` cannot fail.

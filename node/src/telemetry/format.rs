@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write};
 
-use super::{Record, private};
+use super::{Record, redaction};
 use crate::config;
 use crate::os::clock::Timestamp;
 
@@ -40,10 +40,10 @@ fn squid(r: &Record<'_>, out: &mut String) -> fmt::Result {
         if r.aborted { "_ABORTED" } else { "" },
         r.status,
         r.bytes,
-        Word(r.method, TEXT_MAX),
-        Word(&without_secrets(r.url), URL_MAX),
-        Word(r.from.unwrap_or("HIER_NONE/-"), TEXT_MAX),
-        Word(media_type(r.content_type), TEXT_MAX),
+        LogField(r.method, TEXT_MAX),
+        LogField(&redacted_url(r.url), URL_MAX),
+        LogField(r.from.unwrap_or("HIER_NONE/-"), TEXT_MAX),
+        LogField(media_type(r.content_type), TEXT_MAX),
     )
 }
 
@@ -54,11 +54,11 @@ fn combined(r: &Record<'_>, out: &mut String) -> fmt::Result {
     writeln!(
         out,
         "] \"{} {} HTTP/1.1\" {:03} {} \"{}\" \"{}\"",
-        Word(r.method, TEXT_MAX),
-        Word(&without_secrets(r.url), URL_MAX),
+        LogField(r.method, TEXT_MAX),
+        LogField(&redacted_url(r.url), URL_MAX),
         r.status,
         r.bytes,
-        Quoted(&r.referer.map_or("-".into(), without_secrets), TEXT_MAX),
+        Quoted(&r.referer.map_or("-".into(), redacted_url), TEXT_MAX),
         Quoted(r.user_agent.unwrap_or("-"), TEXT_MAX),
     )
 }
@@ -68,12 +68,12 @@ fn json(r: &Record<'_>, out: &mut String) -> fmt::Result {
     out.push_str("{\"time\":\"");
     rfc3339(r.finished, out)?;
     write!(out, "\",\"ms\":{},\"client\":\"{}\"", r.elapsed.as_millis(), r.client.to_canonical())?;
-    let (url, referer) = (without_secrets(r.url), r.referer.map(without_secrets));
+    let (url, referer) = (redacted_url(r.url), r.referer.map(redacted_url));
     let texts = [
         ("method", Some(r.method), TEXT_MAX),
         ("url", Some(&*url), URL_MAX),
-        ("outcome", Some(r.outcome.word()), TEXT_MAX),
-        ("class", Some(r.subject.word()), TEXT_MAX),
+        ("outcome", Some(r.outcome.label()), TEXT_MAX),
+        ("class", Some(r.subject.label()), TEXT_MAX),
         ("from", r.from, TEXT_MAX),
         ("type", r.content_type, TEXT_MAX),
         ("user_agent", r.user_agent, TEXT_MAX),
@@ -90,9 +90,9 @@ fn json(r: &Record<'_>, out: &mut String) -> fmt::Result {
 
 /// Formats text as one space-delimited log field. Spaces, quotes, backslashes and unprintable bytes become `%XX`, and
 /// empty text becomes `-`.
-struct Word<'a>(&'a str, usize);
+struct LogField<'a>(&'a str, usize);
 
-impl fmt::Display for Word<'_> {
+impl fmt::Display for LogField<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
             return f.write_str("-");
@@ -117,7 +117,7 @@ struct JsonText<'a>(&'a str, usize);
 
 impl fmt::Display for JsonText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (text, cut) = bounded(self.0, self.1);
+        let (text, cut) = truncate(self.0, self.1);
         for c in text.chars() {
             match c {
                 '"' | '\\' => write!(f, "\\{c}")?,
@@ -143,7 +143,7 @@ fn escaped(
     plain: impl Fn(u8) -> bool,
     escape: impl Fn(&mut fmt::Formatter<'_>, u8) -> fmt::Result,
 ) -> fmt::Result {
-    let (text, cut) = bounded(text, max);
+    let (text, cut) = truncate(text, max);
     for piece in text.as_bytes().chunk_by(|a, b| plain(*a) && plain(*b)) {
         match std::str::from_utf8(piece) {
             Ok(run) if plain(piece[0]) => f.write_str(run)?,
@@ -154,7 +154,7 @@ fn escaped(
 }
 
 /// Truncates `text` to at most `max` bytes. Also returns the suffix to append, which is `...` if text was removed.
-fn bounded(text: &str, max: usize) -> (&str, &'static str) {
+fn truncate(text: &str, max: usize) -> (&str, &'static str) {
     if text.len() <= max {
         return (text, "");
     }
@@ -164,8 +164,8 @@ fn bounded(text: &str, max: usize) -> (&str, &'static str) {
 
 /// Redacts a URL and removes its query string, which often contains keys or session IDs. Squid does the same
 /// (`strip_query_terms`).
-fn without_secrets(url: &str) -> Cow<'_, str> {
-    private::shown(url.find('?').map_or(url, |at| &url[..=at]))
+fn redacted_url(url: &str) -> Cow<'_, str> {
+    redaction::redact(url.find('?').map_or(url, |at| &url[..=at]))
 }
 
 /// Strips the parameters from a `Content-Type`, so that `text/html; charset=utf-8` becomes `text/html`. Returns `-` if

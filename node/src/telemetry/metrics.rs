@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::Telemetry;
-use super::exposition::Page;
+use super::exposition::MetricsPage;
 use super::status::{Health, Root, Status};
 use crate::os::process;
 
@@ -20,10 +20,10 @@ pub struct SiteCounts {
 
 /// Renders the response body for `/-/metrics`.
 pub fn render(telemetry: &Telemetry, status: &Status, health: &Health, site: SiteCounts) -> String {
-    let mut page = Page::default();
+    let mut page = MetricsPage::default();
     info(&mut page, status, health);
     repositories(&mut page, status);
-    between_nodes(&mut page, site);
+    peer_traffic(&mut page, site);
     telemetry.metrics().into_iter().for_each(|metric| metric.export(&mut page));
     let dropped = telemetry.access_log().map_or(0, |log| log.dropped());
     page.value("imirror_access_log_dropped_total", "counter", "Access log entries that were dropped.", dropped);
@@ -31,7 +31,7 @@ pub fn render(telemetry: &Telemetry, status: &Status, health: &Health, site: Sit
     page.into_text()
 }
 
-fn info(page: &mut Page, status: &Status, health: &Health) {
+fn info(page: &mut MetricsPage, status: &Status, health: &Health) {
     let node = &status.node;
     page.family("imirror_info", "gauge", "The name, ID and version of the node. The value is always 1.");
     page.sample(&[("name", &node.name), ("id", &node.id), ("version", &node.version)], 1);
@@ -72,7 +72,7 @@ fn info(page: &mut Page, status: &Status, health: &Health) {
 }
 
 /// Adds the metrics for repositories and for the prefetcher.
-fn repositories(page: &mut Page, status: &Status) {
+fn repositories(page: &mut MetricsPage, status: &Status) {
     // URLs that differ only in a secret are identical after redaction, and a series must not appear twice.
     let roots: BTreeMap<&str, &Root> =
         status.repos.iter().flat_map(|repo| &repo.roots).map(|root| (root.url.as_str(), root)).collect();
@@ -93,27 +93,31 @@ fn repositories(page: &mut Page, status: &Status) {
         "Time at which the node started serving the repository's current metadata.",
     );
     roots().for_each(|root| page.sample(&[("root", &root.url)], root.since.unix_seconds()));
-    let helper = &status.helper;
+    let prefetcher = &status.helper;
     for (name, help, value) in [
-        ("imirror_helper_wanted_packages", "Packages selected for prefetching.", helper.wanted),
+        ("imirror_helper_wanted_packages", "Packages selected for prefetching.", prefetcher.wanted),
         (
             "imirror_helper_present_packages",
             "Packages selected for prefetching that are cached in the site.",
-            helper.present,
+            prefetcher.present,
         ),
-        ("imirror_helper_wanted_bytes", "Total size of the packages selected for prefetching.", helper.bytes_wanted),
+        (
+            "imirror_helper_wanted_bytes",
+            "Total size of the packages selected for prefetching.",
+            prefetcher.bytes_wanted,
+        ),
         (
             "imirror_helper_present_bytes",
             "Total size of the selected packages that are cached in the site.",
-            helper.bytes_present,
+            prefetcher.bytes_present,
         ),
-        ("imirror_helper_failed_packages", "Packages whose last prefetch attempt failed.", helper.failed),
+        ("imirror_helper_failed_packages", "Packages whose last prefetch attempt failed.", prefetcher.failed),
     ] {
         page.value(name, "gauge", help, value);
     }
 }
 
-fn between_nodes(page: &mut Page, site: SiteCounts) {
+fn peer_traffic(page: &mut MetricsPage, site: SiteCounts) {
     let families = [
         (
             "imirror_handshakes_refused_total",
@@ -131,7 +135,7 @@ fn between_nodes(page: &mut Page, site: SiteCounts) {
 }
 
 /// Adds the process metrics, under the standard names that Prometheus exporters use.
-fn resources(page: &mut Page) {
+fn resources(page: &mut MetricsPage) {
     let usage = process::usage();
     page.value("process_cpu_seconds_total", "counter", "CPU time used by all threads, in seconds.", usage.cpu_seconds);
     page.value(
@@ -154,7 +158,7 @@ mod tests {
         let telemetry = Telemetry::new(None);
         telemetry.sent(Subject::Package, Some(Origin::Memory), 7);
         telemetry.received_from_upstream(9);
-        telemetry.icp_answered("hit");
+        telemetry.icp_responded("hit");
         telemetry.icp_refused("malformed");
         telemetry.failed(crate::os::clock::Timestamp(0), "/x", &crate::fault::Fault::bad_request("x"));
         let mut status = Status::example();

@@ -4,16 +4,16 @@
 pub mod access_log;
 mod counter;
 mod exposition;
+mod failures;
 mod format;
 pub mod history;
+mod log_search;
 pub mod metrics;
 pub mod outcome;
-mod past;
-pub mod private;
 pub mod reasons;
+pub mod redaction;
 mod savings;
 pub mod status;
-mod trouble;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,10 +25,10 @@ pub use status::{Status, Traffic};
 
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use counter::{Counter, Metric, WordCounter};
+use counter::{Counter, LabelCounter, Metric};
+use failures::RecentFailures;
 use savings::Savings;
-use status::{Client, Failure, Refused, Saving};
-use trouble::Troubles;
+use status::{Client, Failure, RefusedClient, ServerSavings};
 
 /// The access log record of a finished request.
 #[derive(Debug, Clone)]
@@ -98,7 +98,7 @@ const CAUSES: [&str; 25] = [
     "truncated",
     "wrong-digest",
 ];
-const ICP_ANSWERS: [&str; 5] = ["denied", "error", "hit", "miss", "miss-nofetch"];
+const ICP_RESPONSES: [&str; 5] = ["denied", "error", "hit", "miss", "miss-nofetch"];
 const ICP_REFUSALS: [&str; 4] = ["malformed", "opcode", "too-long", "version"];
 
 /// The node's counters and its access log. Recording an event never blocks on I/O.
@@ -117,11 +117,11 @@ pub struct Telemetry {
     client_aborts: Counter,
     evictions: Counter,
     bytes_evicted: Counter,
-    faults: WordCounter,
-    icp_answers: WordCounter,
-    icp_refused: WordCounter,
+    faults: LabelCounter,
+    icp_responses: LabelCounter,
+    icp_refused: LabelCounter,
     savings: Savings,
-    troubles: Troubles,
+    recent_failures: RecentFailures,
     access_log: Option<AccessLog>,
 }
 
@@ -134,15 +134,15 @@ impl Telemetry {
                 "Completed requests, by outcome and class.",
                 |place| {
                     vec![
-                        ("outcome", Outcome::ALL[place / SUBJECTS].word()),
-                        ("class", Subject::ALL[place % SUBJECTS].word()),
+                        ("outcome", Outcome::ALL[place / SUBJECTS].label()),
+                        ("class", Subject::ALL[place % SUBJECTS].label()),
                     ]
                 },
             ),
             bytes_to_clients: Counter::labelled(
                 "imirror_sent_bytes_total",
                 "Response body bytes sent to clients, by class.",
-                |place| vec![("class", Subject::ALL[place].word())],
+                |place| vec![("class", Subject::ALL[place].label())],
             ),
             bytes_from: Counter::labelled("imirror_source_bytes_total", "Response body bytes, by source.", |place| {
                 vec![("source", ORIGINS[place])]
@@ -163,21 +163,21 @@ impl Telemetry {
             ),
             evictions: Counter::new("imirror_evictions_total", "Objects evicted to free disk space."),
             bytes_evicted: Counter::new("imirror_evicted_bytes_total", "Bytes evicted to free disk space."),
-            faults: WordCounter::new("imirror_faults_total", "Errors, by cause.", "cause", &CAUSES),
-            icp_answers: WordCounter::new(
+            faults: LabelCounter::new("imirror_faults_total", "Errors, by cause.", "cause", &CAUSES),
+            icp_responses: LabelCounter::new(
                 "imirror_icp_answers_total",
                 "ICP queries, by response.",
                 "answer",
-                &ICP_ANSWERS,
+                &ICP_RESPONSES,
             ),
-            icp_refused: WordCounter::new(
+            icp_refused: LabelCounter::new(
                 "imirror_icp_refused_total",
                 "Datagrams that were not valid ICP queries, by reason.",
                 "reason",
                 &ICP_REFUSALS,
             ),
             savings: Savings::default(),
-            troubles: Troubles::default(),
+            recent_failures: RecentFailures::default(),
             access_log,
         })
     }
@@ -197,10 +197,10 @@ impl Telemetry {
             evictions,
             bytes_evicted,
             faults,
-            icp_answers,
+            icp_responses,
             icp_refused,
             savings: _,
-            troubles: _,
+            recent_failures: _,
             access_log: _,
         } = self;
         [
@@ -215,13 +215,13 @@ impl Telemetry {
             evictions,
             bytes_evicted,
             faults,
-            icp_answers,
+            icp_responses,
             icp_refused,
         ]
     }
 
     /// Counts a finished request. Its bytes are counted separately by [`Telemetry::sent`] while they are being sent.
-    pub fn ended(&self, outcome: Outcome, subject: Subject, is_aborted: bool, fault: Option<&'static str>) {
+    pub fn count_request(&self, outcome: Outcome, subject: Subject, is_aborted: bool, fault: Option<&'static str>) {
         self.requests.add_to(place(outcome, subject), 1);
         if is_aborted {
             self.client_aborts.add(1);
@@ -251,17 +251,17 @@ impl Telemetry {
     }
 
     /// Restores the client statistics that an earlier run saved.
-    pub fn recall_clients(&self, clients: Vec<Client>) {
-        self.savings.recall(clients);
+    pub fn restore_clients(&self, clients: Vec<Client>) {
+        self.savings.restore(clients);
     }
 
     /// Returns the clients that were refused since the node started, most recent first.
-    pub fn refused_clients(&self) -> Vec<Refused> {
+    pub fn refused_clients(&self) -> Vec<RefusedClient> {
         self.savings.refused()
     }
 
     /// Returns the upstream servers whose content accounts for the most bytes served.
-    pub fn servers(&self) -> Vec<Saving> {
+    pub fn servers(&self) -> Vec<ServerSavings> {
         self.savings.servers()
     }
 
@@ -309,30 +309,31 @@ impl Telemetry {
     }
 
     /// Counts and records a fault that did not end a client response, such as a refused request, a failed background
-    /// refresh or a peer error. `what` names the requested resource. Faults that end a response are counted by `ended`.
+    /// refresh or a peer error. `what` names the requested resource. Faults that end a response are counted by
+    /// `count_request`.
     pub fn failed(&self, now: Timestamp, what: &str, fault: &Fault) {
         self.faults.add(fault.label());
-        self.note(now, what, fault);
+        self.record_failure(now, what, fault);
     }
 
-    /// Counts an ICP response of the type `word`.
-    pub fn icp_answered(&self, word: &'static str) {
-        self.icp_answers.add(word);
+    /// Counts an ICP response of the type `label`.
+    pub fn icp_responded(&self, label: &'static str) {
+        self.icp_responses.add(label);
     }
 
-    /// Counts a datagram that was not a valid ICP query. `word` is the reason.
-    pub fn icp_refused(&self, word: &'static str) {
-        self.icp_refused.add(word);
+    /// Counts a datagram that was not a valid ICP query. `label` is the reason.
+    pub fn icp_refused(&self, label: &'static str) {
+        self.icp_refused.add(label);
     }
 
-    /// Adds a fault to the list of recent failures without counting it. Use this if `ended` counts the fault.
-    pub fn note(&self, now: Timestamp, what: &str, fault: &Fault) {
-        self.troubles.note(now, what, fault);
+    /// Adds a fault to the list of recent failures without counting it. Use this if `count_request` counts the fault.
+    pub fn record_failure(&self, now: Timestamp, what: &str, fault: &Fault) {
+        self.recent_failures.record(now, what, fault);
     }
 
     /// Returns the recent failures, newest first.
     pub fn failures(&self) -> Vec<Failure> {
-        self.troubles.latest()
+        self.recent_failures.latest()
     }
 
     /// Returns the traffic totals for `imirror status`.
@@ -381,9 +382,9 @@ mod tests {
     fn traffic_totals_match_the_recorded_events() {
         let telemetry = Telemetry::new(None);
         for outcome in Outcome::ALL {
-            telemetry.ended(outcome, Subject::Package, false, None);
+            telemetry.count_request(outcome, Subject::Package, false, None);
         }
-        telemetry.ended(Outcome::Hit, Subject::MutableMetadata, false, None);
+        telemetry.count_request(Outcome::Hit, Subject::MutableMetadata, false, None);
         telemetry.sent(Subject::Package, Some(Origin::Memory), 1);
         telemetry.sent(Subject::Other, Some(Origin::Disk), 20);
         telemetry.sent(Subject::Package, None, 300);

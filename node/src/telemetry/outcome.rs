@@ -56,7 +56,7 @@ impl Outcome {
     ];
 
     /// Returns the name of the outcome in metric labels and in the JSON access log.
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Self::MemoryHit => "memory-hit",
             Self::Hit => "hit",
@@ -75,7 +75,7 @@ impl Outcome {
     }
 
     /// Returns a human-readable description of where the response came from.
-    pub fn in_words(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::MemoryHit => "served from memory on this node",
             Self::Hit => "served from disk on this node",
@@ -159,7 +159,7 @@ impl Subject {
     pub const ALL: [Self; 5] = [Self::Package, Self::ImmutableMetadata, Self::MutableMetadata, Self::Other, Self::Own];
 
     /// Returns the name of the subject in metric labels and in the JSON access log.
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Self::Package => "package",
             Self::ImmutableMetadata => "immutable-metadata",
@@ -210,11 +210,11 @@ mod tests {
     fn discriminants_match_indexes_and_names_match_serde() {
         for (place, outcome) in Outcome::ALL.into_iter().enumerate() {
             assert_eq!(outcome as usize, place);
-            assert_eq!(serde_json::to_string(&outcome).unwrap(), format!("\"{}\"", outcome.word()));
+            assert_eq!(serde_json::to_string(&outcome).unwrap(), format!("\"{}\"", outcome.label()));
         }
         for (place, subject) in Subject::ALL.into_iter().enumerate() {
             assert_eq!(subject as usize, place);
-            assert_eq!(serde_json::to_string(&subject).unwrap(), format!("\"{}\"", subject.word()));
+            assert_eq!(serde_json::to_string(&subject).unwrap(), format!("\"{}\"", subject.label()));
         }
     }
 

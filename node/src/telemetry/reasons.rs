@@ -27,7 +27,7 @@ static LATEST: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
 
 static CLOCK: LazyLock<Clock> = LazyLock::new(Clock::system);
 
-struct Remember;
+struct ReasonLayer;
 
 /// Returns the layer that records events about URLs. Add it to the `tracing` subscriber.
 pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
@@ -35,20 +35,20 @@ pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
     let is_of_url = |metadata: &Metadata<'_>| {
         metadata.is_event() && *metadata.level() <= Level::DEBUG && metadata.fields().field("url").is_some()
     };
-    Remember.with_filter(filter_fn(is_of_url).with_max_level_hint(LevelFilter::DEBUG))
+    ReasonLayer.with_filter(filter_fn(is_of_url).with_max_level_hint(LevelFilter::DEBUG))
 }
 
 /// Returns the remembered events whose URL satisfies `wanted`, newest first.
-pub fn of(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
+pub fn matching(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
     LATEST.lock().iter().filter(|reason| wanted(&reason.url)).cloned().collect()
 }
 
-impl<S: Subscriber> Layer<S> for Remember {
+impl<S: Subscriber> Layer<S> for ReasonLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut said = Said::default();
-        event.record(&mut said);
-        let text: String = [said.message, said.why].concat().chars().take(TEXT_MAX).collect();
-        let reason = Reason { at: CLOCK.now(), url: said.url, why: text };
+        let mut recorded = EventFields::default();
+        event.record(&mut recorded);
+        let text: String = [recorded.message, recorded.why].concat().chars().take(TEXT_MAX).collect();
+        let reason = Reason { at: CLOCK.now(), url: recorded.url, why: text };
         let mut latest = LATEST.lock();
         // A repeated event replaces its earlier occurrence.
         latest.retain(|known| (&known.url, &known.why) != (&reason.url, &reason.why));
@@ -58,13 +58,13 @@ impl<S: Subscriber> Layer<S> for Remember {
 }
 
 #[derive(Default)]
-struct Said {
+struct EventFields {
     url: String,
     message: String,
     why: String,
 }
 
-impl Visit for Said {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         match field.name() {
             "url" => self.url = format!("{value:?}"),
@@ -95,8 +95,8 @@ mod tests {
             tracing::info!(what = "a line about no URL", "http://reasons.example.org/a");
             tracing::trace!(url = %"http://reasons.example.org/a", "a detail");
         });
-        let said = of(|url| url == "http://reasons.example.org/a");
-        let said: Vec<_> = said.iter().map(|reason| reason.why.as_str()).collect();
-        assert_eq!(said, ["passed on without storing: too large", "not stored: private"]);
+        let recorded = matching(|url| url == "http://reasons.example.org/a");
+        let recorded: Vec<_> = recorded.iter().map(|reason| reason.why.as_str()).collect();
+        assert_eq!(recorded, ["passed on without storing: too large", "not stored: private"]);
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use parking_lot::Mutex;
 
-use super::status::{Client, Refused, Saving};
+use super::status::{Client, RefusedClient, ServerSavings};
 use crate::os::clock::Timestamp;
 
 /// The maximum number of entries per table. When a table exceeds it, the half with the lower `Weight` is dropped.
@@ -23,13 +23,13 @@ pub(super) struct Savings(Mutex<Tables>);
 
 #[derive(Debug, Default)]
 struct Tables {
-    clients: HashMap<IpAddr, (Sums, Timestamp)>,
-    servers: HashMap<Box<str>, Sums>,
-    refused: HashMap<IpAddr, (Sums, Timestamp)>,
+    clients: HashMap<IpAddr, (UsageTotals, Timestamp)>,
+    servers: HashMap<Box<str>, UsageTotals>,
+    refused: HashMap<IpAddr, (UsageTotals, Timestamp)>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Sums {
+struct UsageTotals {
     requests: u64,
     bytes: u64,
     saved: u64,
@@ -40,13 +40,13 @@ trait Weight {
     fn weight(&self) -> u64;
 }
 
-impl Weight for Sums {
+impl Weight for UsageTotals {
     fn weight(&self) -> u64 {
         self.bytes
     }
 }
 
-impl Weight for (Sums, Timestamp) {
+impl Weight for (UsageTotals, Timestamp) {
     fn weight(&self) -> u64 {
         self.1.0
     }
@@ -56,7 +56,7 @@ impl Savings {
     /// Records that a client received `bytes` bytes of content from `server`, of which `saved` did not cross the
     /// uplink.
     pub(super) fn add(&self, now: Timestamp, client: IpAddr, server: Option<&str>, bytes: u64, saved: u64) {
-        let one = Sums { requests: 1, bytes, saved };
+        let one = UsageTotals { requests: 1, bytes, saved };
         let mut tables = self.0.lock();
         let (sums, last) = tables.clients.entry(client).or_default();
         sums.add(one);
@@ -66,9 +66,9 @@ impl Savings {
                 Some(sums) => sums.add(one),
                 None => _ = tables.servers.insert(server.into(), one),
             }
-            bound(&mut tables.servers);
+            trim_table(&mut tables.servers);
         }
-        bound(&mut tables.clients);
+        trim_table(&mut tables.clients);
     }
 
     /// Records that a client was refused because the configuration does not allow its network.
@@ -76,33 +76,33 @@ impl Savings {
         let refused = &mut self.0.lock().refused;
         let (sums, last) = refused.entry(client).or_default();
         (sums.requests, *last) = (sums.requests + 1, now);
-        bound(refused);
+        trim_table(refused);
     }
 
     /// Returns the known clients, most recently seen first.
     pub(super) fn clients(&self) -> Vec<Client> {
-        let client = |client: &IpAddr, (sums, last): &(Sums, Timestamp)| Client {
+        let client = |client: &IpAddr, (sums, last): &(UsageTotals, Timestamp)| Client {
             name: client.to_string(),
             requests: sums.requests,
             bytes: sums.bytes,
             bytes_saved: sums.saved,
             last_seen: *last,
         };
-        greatest(&self.0.lock().clients, CLIENTS_SHOWN, client)
+        top_entries(&self.0.lock().clients, CLIENTS_SHOWN, client)
     }
 
-    pub(super) fn refused(&self) -> Vec<Refused> {
-        let refused = |client: &IpAddr, (sums, last): &(Sums, Timestamp)| Refused {
+    pub(super) fn refused(&self) -> Vec<RefusedClient> {
+        let refused = |client: &IpAddr, (sums, last): &(UsageTotals, Timestamp)| RefusedClient {
             name: client.to_string(),
             times: sums.requests,
             last_seen: *last,
         };
-        greatest(&self.0.lock().refused, CLIENTS_SHOWN, refused)
+        top_entries(&self.0.lock().refused, CLIENTS_SHOWN, refused)
     }
 
     /// Returns the upstream servers whose content accounts for the most bytes served.
-    pub(super) fn servers(&self) -> Vec<Saving> {
-        greatest(&self.0.lock().servers, SERVERS_SHOWN, |name, sums| Saving {
+    pub(super) fn servers(&self) -> Vec<ServerSavings> {
+        top_entries(&self.0.lock().servers, SERVERS_SHOWN, |name, sums| ServerSavings {
             name: name.to_string(),
             requests: sums.requests,
             bytes: sums.bytes,
@@ -116,19 +116,19 @@ impl Savings {
     }
 
     /// Restores the client statistics that an earlier run saved.
-    pub(super) fn recall(&self, clients: Vec<Client>) {
+    pub(super) fn restore(&self, clients: Vec<Client>) {
         let mut tables = self.0.lock();
         for client in clients {
             let Ok(address) = client.name.parse() else { continue };
             let (sums, last) = tables.clients.entry(address).or_default();
-            sums.add(Sums { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
+            sums.add(UsageTotals { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
             *last = client.last_seen.max(*last);
         }
-        bound(&mut tables.clients);
+        trim_table(&mut tables.clients);
     }
 }
 
-impl Sums {
+impl UsageTotals {
     fn add(&mut self, other: Self) {
         self.requests = self.requests.saturating_add(other.requests);
         self.bytes = self.bytes.saturating_add(other.bytes);
@@ -136,7 +136,7 @@ impl Sums {
     }
 }
 
-fn bound<K: Eq + Hash, V: Weight>(table: &mut HashMap<K, V>) {
+fn trim_table<K: Eq + Hash, V: Weight>(table: &mut HashMap<K, V>) {
     if table.len() > NAMES_MAX {
         let mut weights: Vec<u64> = table.values().map(V::weight).collect();
         let (_, median, _) = weights.select_nth_unstable(NAMES_MAX / 2);
@@ -146,7 +146,7 @@ fn bound<K: Eq + Hash, V: Weight>(table: &mut HashMap<K, V>) {
     }
 }
 
-fn greatest<K, V: Weight, T>(table: &HashMap<K, V>, most: usize, shown: impl Fn(&K, &V) -> T) -> Vec<T> {
+fn top_entries<K, V: Weight, T>(table: &HashMap<K, V>, most: usize, shown: impl Fn(&K, &V) -> T) -> Vec<T> {
     let mut all: Vec<(&K, &V)> = table.iter().collect();
     all.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(value.weight()));
     all.into_iter().take(most).map(|(key, value)| shown(key, value)).collect()
@@ -173,7 +173,7 @@ mod tests {
             savings.refuse(Timestamp(n.into()), client(n));
         }
         get(90_000, 7, 1000);
-        let mirror = Saving { name: "mirror.example.org".into(), requests: 3, bytes: 3000, bytes_saved: 2000 };
+        let mirror = ServerSavings { name: "mirror.example.org".into(), requests: 3, bytes: 3000, bytes_saved: 2000 };
         assert_eq!(savings.servers()[0], mirror);
         assert!(savings.knows("mirror.example.org") && !savings.knows("mistyped.example.org"));
         let clients = savings.clients();
@@ -192,7 +192,7 @@ mod tests {
         before.add(Timestamp(1000), client(7), None, 10, 5);
         let after = Savings::default();
         after.add(Timestamp(2000), client(7), None, 1, 1);
-        after.recall(before.clients());
+        after.restore(before.clients());
         let [known] = &after.clients()[..] else { panic!("one client") };
         assert_eq!((known.requests, known.bytes, known.bytes_saved, known.last_seen), (2, 11, 6, Timestamp(2000)));
     }

@@ -1,6 +1,6 @@
 //! The output of `imirror status --json` and `/-/api/status`. The JSON field names are a stable public interface.
 
-mod answers;
+mod results;
 mod site;
 mod why;
 
@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::history::Sums;
+use super::history::TrafficTotals;
 use crate::os::clock::Timestamp;
-pub use answers::{Drain, Import, Lookup, Prefetch, Purged, Said, StoredObject, Verify};
-pub use site::{ClientOfSite, Clients, Report};
-pub use why::{Found, Reason, Request, Why};
+pub use results::{
+    DrainProgress, ImportProgress, ListedChecksum, Lookup, Prefetch, PurgeSummary, StoredObject, VerifyProgress,
+};
+pub use site::{Clients, Report, SiteClient};
+pub use why::{ExplainedFile, Explanation, Reason, Request};
 
 /// The complete status of a running node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -23,21 +25,21 @@ pub struct Status {
     pub traffic: Traffic,
     #[serde(rename = "flights")]
     pub downloads: Vec<Download>,
-    pub popular: Vec<Popular>,
+    pub popular: Vec<PopularPackage>,
     pub repos: Vec<Repo>,
     pub helper: Prefetcher,
-    pub history: Kept,
+    pub history: PersistentTotals,
     /// Recent failures, newest first.
     pub errors: Vec<Failure>,
     /// The upstream servers whose content this node has served since it started, sorted by bytes in descending order.
     #[serde(default)]
-    pub servers: Vec<Saving>,
+    pub servers: Vec<ServerSavings>,
     /// This node's clients, most recently seen first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clients: Vec<Client>,
     /// Clients that were refused because their network is not allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub refused: Vec<Refused>,
+    pub refused: Vec<RefusedClient>,
     /// The configuration line that would allow the refused clients.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub permit: String,
@@ -47,21 +49,21 @@ pub struct Status {
 impl Status {
     /// Returns the status of a small, busy node, for tests of the code that displays a status.
     pub(crate) fn example() -> Self {
-        let history = Kept {
-            today: Sums {
+        let history = PersistentTotals {
+            today: TrafficTotals {
                 bytes_to_clients: 3 << 30,
                 bytes_from_upstream: 1 << 30,
                 bytes_saved: 2 << 30,
                 upstream_busy_ms: 600_000,
-                ..Sums::default()
+                ..TrafficTotals::default()
             },
-            total: Sums {
+            total: TrafficTotals {
                 hits: 9,
                 misses: 1,
                 bytes_to_clients: 90 << 30,
                 bytes_from_upstream: 30 << 30,
                 bytes_saved: 60 << 30,
-                ..Sums::default()
+                ..TrafficTotals::default()
             },
             midnight: Timestamp(1_793_491_200_000),
         };
@@ -114,7 +116,7 @@ impl Status {
                 source: "example.org".into(),
                 rate: 5 << 20,
             }],
-            popular: vec![Popular { name: "kernel-core:x86_64".into(), demand: 41.6, copies: 2 }],
+            popular: vec![PopularPackage { name: "kernel-core:x86_64".into(), demand: 41.6, copies: 2 }],
             repos: vec![Repo {
                 name: "fedora".into(),
                 upstreams: vec!["https://example.org/pub/fedora".into()],
@@ -158,10 +160,10 @@ pub struct Site {
     pub nodes: Vec<Member>,
     /// The traffic totals of all nodes, including nodes that have left the site.
     #[serde(default)]
-    pub history: Kept,
+    pub history: PersistentTotals,
     /// Nodes that were up within the last day but are now missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub gone: Vec<Gone>,
+    pub gone: Vec<MissingNode>,
     /// Nodes of other sites on this network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub neighbours: Vec<Neighbour>,
@@ -177,7 +179,7 @@ pub struct Neighbour {
 
 /// A node that disappeared without announcing a shutdown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gone {
+pub struct MissingNode {
     pub name: String,
     pub id: String,
     pub address: String,
@@ -187,7 +189,7 @@ pub struct Gone {
 
 /// The traffic served for one upstream server. `bytes_saved` is the part of `bytes` that did not cross the uplink.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Saving {
+pub struct ServerSavings {
     pub name: String,
     pub requests: u64,
     pub bytes: u64,
@@ -208,7 +210,7 @@ pub struct Client {
 
 /// A client that was refused because its network is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refused {
+pub struct RefusedClient {
     /// The client's IP address.
     pub name: String,
     pub times: u64,
@@ -309,7 +311,7 @@ impl Download {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Popular {
+pub struct PopularPackage {
     pub name: String,
     /// The number of requests for the package, with older requests weighted less.
     pub demand: f64,
@@ -333,7 +335,7 @@ pub struct Repo {
 
 impl Repo {
     /// Returns when the repository's newest generation was published.
-    pub fn made(&self) -> Option<Timestamp> {
+    pub fn published(&self) -> Option<Timestamp> {
         let made = self.roots.iter().filter_map(|root| root.made).max();
         made.map(|seconds| Timestamp(seconds.saturating_mul(1000)))
     }
@@ -396,11 +398,11 @@ pub struct Prefetcher {
 /// Traffic totals that persist across restarts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Kept {
+pub struct PersistentTotals {
     /// The totals since midnight, local time.
-    pub today: Sums,
+    pub today: TrafficTotals,
     /// The totals since the node was first started.
-    pub total: Sums,
+    pub total: TrafficTotals,
     /// The start of the day that `today` covers.
     pub midnight: Timestamp,
 }

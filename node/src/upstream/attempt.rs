@@ -12,122 +12,132 @@ use parking_lot::Mutex;
 use super::body::BodySource;
 use super::connect::{Hop, address_of};
 use super::exchange;
-use super::expectation::ExpectedAnswer;
+use super::expectation::ExpectedResponse;
 use super::host_limit::ConnectionPermit;
 use super::pool::HttpConnection;
-use super::records::{ServerState, USUAL};
+use super::records::{DEFAULT_TTL, ServerState};
 use super::{
-    Answer, AnswerBody, OutBody, PAUSE, Patience, Request, Upstreams, blocked, fields, parent, strip_hop_by_hop,
+    PAUSE, Request, RequestBody, Timeouts, UpstreamBody, UpstreamResponse, Upstreams, blocked, headers, parent,
+    strip_hop_by_hop,
 };
 use crate::config;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 
 /// A request that is ready to be sent, with its destination and timeouts.
-struct Outgoing<'a> {
+struct OutgoingRequest<'a> {
     url: &'a Url,
     host: &'a Arc<str>,
     head: http::Request<()>,
-    patience: Patience,
+    timeouts: Timeouts,
 }
 
 /// A response and the connection from which its body is read.
-type Exchanged = (http::Response<Incoming>, HttpConnection);
+type ExchangeResult = (http::Response<Incoming>, HttpConnection);
 
 impl Upstreams {
-    pub(super) async fn exchange(&self, request: Request, permit: Option<ConnectionPermit>) -> Result<Answer, Fault> {
-        let Request { method, url, mut fields, body, patience } = request;
+    pub(super) async fn exchange(
+        &self,
+        request: Request,
+        permit: Option<ConnectionPermit>,
+    ) -> Result<UpstreamResponse, Fault> {
+        let Request { method, url, mut headers, body, timeouts: timeout } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
-        fields::prepare(&mut fields, body.is_some());
-        let expected = ExpectedAnswer::of(&fields);
+        headers::prepare(&mut headers, body.is_some());
+        let expected = ExpectedResponse::of(&headers);
         let host: Arc<str> = url.host().into();
         let parent = self.0.connector.parent(url.host()).filter(|_| !url.is_https());
         let route = self.parent_of(&url).filter(|_| parent.is_some());
         let route = route.unwrap_or_else(|| format!("{}://{}", url.scheme(), url.authority()));
-        let outgoing = outgoing(&method, &url, fields, parent, body.is_some())?;
-        let question = Outgoing { url: &url, host: &host, head: outgoing, patience };
+        let outgoing = outgoing(&method, &url, headers, parent, body.is_some())?;
+        let query = OutgoingRequest { url: &url, host: &host, head: outgoing, timeouts: timeout };
         let (response, mut connection) = match body.is_none() && method.is_idempotent() {
             // Only idempotent requests reuse an idle connection: the server may just have closed it.
             true => {
-                let send = || self.send_hedged(&question, self.0.pool.take(&route)).boxed();
-                let is_forbidden = |(answer, _): &Exchanged| blocked::is_by_squid(answer.status(), answer.headers());
-                self.when_accepted(url.host(), patience.connect, send, is_forbidden).await?
+                let send = || self.send_hedged(&query, self.0.pool.take(&route)).boxed();
+                let is_forbidden =
+                    |(reply, _): &ExchangeResult| blocked::is_squid_denial(reply.status(), reply.headers());
+                self.retry_until_accepted(url.host(), timeout.connect, send, is_forbidden).await?
             }
-            false => self.send_once(&question, None, body, &Mutex::default()).await?,
+            false => self.send_once(&query, None, body, &Mutex::default()).await?,
         };
         connection.permit = permit;
         if let Hop::Direct(address) = connection.hop {
             self.0.records.remove(&address_of(&host, address));
         }
         let (parts, incoming) = response.into_parts();
-        let mut fields = parts.headers;
-        own_values(&mut fields);
+        let mut headers = parts.headers;
+        copy_header_values(&mut headers);
         if let (Some(parent), StatusCode::PROXY_AUTHENTICATION_REQUIRED) = (parent, parts.status) {
-            let challenges = fields.get_all(PROXY_AUTHENTICATE).iter().map(HeaderValue::as_bytes);
-            return Err(parent::fault(parent, parent::lacks(parent, challenges)));
+            let challenges = headers.get_all(PROXY_AUTHENTICATE).iter().map(HeaderValue::as_bytes);
+            return Err(parent::fault(parent, parent::explain_407(parent, challenges)));
         }
-        let status = expected.check(&host, parts.status, &mut fields)?;
-        let is_chunked = fields.contains_key(TRANSFER_ENCODING);
-        strip_hop_by_hop(&mut fields);
+        let status = expected.check(&host, parts.status, &mut headers)?;
+        let is_chunked = headers.contains_key(TRANSFER_ENCODING);
+        strip_hop_by_hop(&mut headers);
         let via = connection.hop.clone();
         let source = BodySource { host, pool: self.0.pool.clone(), route };
-        let length = fields.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let limiter = self.0.limiter.clone();
-        let body = AnswerBody::new(incoming, is_chunked, length, connection, source, limiter, patience.stall);
-        Ok(Answer { status, fields, body, url, via })
+        let body = UpstreamBody::new(incoming, is_chunked, length, connection, source, limiter, timeout.stall);
+        Ok(UpstreamResponse { status, headers, body, url, via })
     }
 
     /// Sends a request, and repeats it on another address of the host if the first address fails or has not responded
     /// within `PAUSE`.
-    async fn send_hedged(&self, question: &Outgoing<'_>, idle: Option<HttpConnection>) -> Result<Exchanged, Fault> {
-        let asked = Mutex::default();
-        let mut first = self.send_once(question, idle, None, &asked).boxed();
+    async fn send_hedged(
+        &self,
+        request: &OutgoingRequest<'_>,
+        idle: Option<HttpConnection>,
+    ) -> Result<ExchangeResult, Fault> {
+        let dialled = Mutex::default();
+        let mut first = self.send_once(request, idle, None, &dialled).boxed();
         let early = match tokio::time::timeout(PAUSE, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
             Ok(answered) => return answered,
             Err(_) => None,
         };
         // A second attempt is pointless before a connection exists, because dialling already tries every address.
-        let to_blame = asked.lock().filter(|_| self.0.connector.resolver.known(question.url.host()).len() > 1);
+        let to_blame = dialled.lock().filter(|_| self.0.connector.resolver.known(request.url.host()).len() > 1);
         let Some(address) = to_blame else {
             return match early {
                 Some(fault) => Err(fault),
                 None => first.await,
             };
         };
-        let silent = ServerState::Silent(question.url.clone());
-        self.0.records.insert(address_of(question.host, address), silent, USUAL);
+        let silent = ServerState::Silent(request.url.clone());
+        self.0.records.insert(address_of(request.host, address), silent, DEFAULT_TTL);
         let other = Mutex::default();
-        let second = self.send_once(question, None, None, &other).boxed();
+        let second = self.send_once(request, None, None, &other).boxed();
         if let Some(fault) = early {
             return second.await.map_err(|_| fault);
         }
         select_ok([first, second]).await.map(|(answered, _)| answered)
     }
 
-    /// Sends a request on the idle connection, if given, or on a new one. Stores the server's address in `asked`.
+    /// Sends a request on the idle connection, if given, or on a new one. Stores the server's address in `dialled`.
     async fn send_once(
         &self,
-        question: &Outgoing<'_>,
+        request: &OutgoingRequest<'_>,
         idle: Option<HttpConnection>,
-        body: Option<OutBody>,
-        asked: &Mutex<Option<SocketAddr>>,
-    ) -> Result<Exchanged, Fault> {
-        let Outgoing { url, host, head, patience } = question;
+        body: Option<RequestBody>,
+        dialled: &Mutex<Option<SocketAddr>>,
+    ) -> Result<ExchangeResult, Fault> {
+        let OutgoingRequest { url, host, head, timeouts: timeout } = request;
         if let Some(idle) = idle {
             if let Hop::Direct(address) = idle.hop {
-                asked.lock().replace(address);
+                dialled.lock().replace(address);
             }
             let (received, before) = (idle.received.clone(), idle.received.bytes());
-            match exchange::exchange(idle, head.clone(), None, host, patience.head).await {
+            match exchange::exchange(idle, head.clone(), None, host, timeout.head).await {
                 // The server closed the idle connection just as it was reused, so retry on a new one.
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.bytes() == before => {}
                 answered => return answered,
             }
         }
-        let mut connecting = self.0.connector.connect(url, head.headers(), patience.connect, asked).boxed();
+        let mut connecting = self.0.connector.connect(url, head.headers(), timeout.connect, dialled).boxed();
         let (stream, hop) = match tokio::time::timeout(PAUSE, &mut connecting).await {
             Ok(connected) => connected?,
             Err(_) => {
@@ -135,19 +145,19 @@ impl Upstreams {
                 // waiting.
                 let detail = format!("no response after {} ms", PAUSE.as_millis()).into();
                 let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
-                self.remember_failure(url, head.headers().clone(), &fault);
+                self.record_failure(url, head.headers().clone(), &fault);
                 connecting.await?
             }
         };
         let connection = exchange::open(stream, hop, host, self.0.read_max).await?;
-        exchange::exchange(connection, head.clone(), body, host, patience.head).await
+        exchange::exchange(connection, head.clone(), body, host, timeout.head).await
     }
 }
 
 /// Copies header values out of the read buffer. Otherwise, keeping one value would keep up to [`super::READ_MAX`] bytes
 /// allocated.
-pub(super) fn own_values(fields: &mut HeaderMap) {
-    for value in fields.values_mut() {
+pub(super) fn copy_header_values(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
         if let Ok(own) = HeaderValue::from_bytes(value.as_bytes()) {
             *value = own;
         }
@@ -158,7 +168,7 @@ pub(super) fn own_values(fields: &mut HeaderMap) {
 fn outgoing(
     method: &Method,
     url: &Url,
-    mut fields: HeaderMap,
+    mut headers: HeaderMap,
     parent: Option<&config::ParentProxy>,
     has_body: bool,
 ) -> Result<http::Request<()>, Fault> {
@@ -167,11 +177,11 @@ fn outgoing(
     let uri: Uri = target.parse().map_err(|_| malformed("the URL"))?;
     if let Some(value) = parent.and_then(parent::authorization) {
         let value = HeaderValue::try_from(value).map_err(|_| malformed("the parent proxy's password"))?;
-        fields.insert(PROXY_AUTHORIZATION, value);
+        headers.insert(PROXY_AUTHORIZATION, value);
     }
-    if has_body && !fields.contains_key(CONTENT_LENGTH) {
+    if has_body && !headers.contains_key(CONTENT_LENGTH) {
         // Set the header explicitly, because hyper assumes that a GET without a length has no body.
-        fields.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
     let mut request = http::Request::new(());
     *request.method_mut() = method.clone();
@@ -179,6 +189,6 @@ fn outgoing(
     // `Host` goes first (RFC 9110 section 7.2).
     let host = HeaderValue::try_from(url.authority()).map_err(|_| malformed("the host"))?;
     request.headers_mut().insert(HOST, host);
-    request.headers_mut().extend(fields);
+    request.headers_mut().extend(headers);
     Ok(request)
 }

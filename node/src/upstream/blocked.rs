@@ -4,8 +4,8 @@
 use http::{HeaderMap, StatusCode};
 
 use super::health::host_of;
-use super::records::{About, ServerState, USUAL};
-use super::{Answer, Upstreams, parent};
+use super::records::{DEFAULT_TTL, RecordKind, ServerState};
+use super::{UpstreamResponse, Upstreams, parent};
 use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -17,22 +17,22 @@ const SQUID_ERROR: &str = "x-squid-error";
 impl Upstreams {
     /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
     /// page instead of a package.
-    pub fn look_for_block(&self, url: &Url, answer: &Answer, is_page: bool) {
-        let name = (About::Page, host_of(url));
-        match blocked(self.0.connector.parent(url.host()), url, answer.status, &answer.fields, is_page) {
+    pub fn detect_block(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
+        let name = (RecordKind::Page, host_of(url));
+        match blocked(self.0.connector.parent(url.host()), url, response.status, &response.headers, is_page) {
             Some(fault) => {
                 tracing::debug!(%url, %fault, "the response is not a package");
-                self.0.records.insert(name, ServerState::Fault(fault), USUAL);
+                self.0.records.insert(name, ServerState::Fault(fault), DEFAULT_TTL);
             }
-            None if answer.status.as_u16() < 400 => self.0.records.remove(&name),
+            None if response.status.as_u16() < 400 => self.0.records.remove(&name),
             None => {}
         }
     }
 }
 
 /// Returns whether Squid's access rules denied the request.
-pub(super) fn is_by_squid(status: StatusCode, fields: &HeaderMap) -> bool {
-    status == StatusCode::FORBIDDEN && fields.contains_key(SQUID_ERROR)
+pub(super) fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
+    status == StatusCode::FORBIDDEN && headers.contains_key(SQUID_ERROR)
 }
 
 /// Returns a fault if the response appears to be a proxy's block page.
@@ -40,18 +40,18 @@ fn blocked(
     parent: Option<&ParentProxy>,
     url: &Url,
     status: StatusCode,
-    fields: &HeaderMap,
+    headers: &HeaderMap,
     is_page: bool,
 ) -> Option<Fault> {
     let is_refusal = matches!(status, StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS);
-    let is_squids = is_by_squid(status, fields);
+    let is_squids = is_squid_denial(status, headers);
     let (host, code) = (url.host(), status.as_u16());
     let permit = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
     match parent {
         Some(proxy) if is_squids => {
             Some(parent::fault(proxy, format!("its access rules deny the request ({code}): {}", permit())))
         }
-        Some(proxy) if is_page || is_refusal && is_web_page(fields) => {
+        Some(proxy) if is_page || is_refusal && is_web_page(headers) => {
             let detail = format!(
                 "received a web page instead of a package ({code}). If the page comes from the proxy, {}",
                 permit()
@@ -88,7 +88,7 @@ mod tests {
         let url = Url::parse("http://example.org/a.rpm").unwrap();
         let html = (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
         let squids = (HeaderName::from_static(SQUID_ERROR), HeaderValue::from_static("ERR_ACCESS_DENIED 0"));
-        for (parent, status, fields, is_page, expected) in [
+        for (parent, status, headers, is_page, expected) in [
             (
                 Some(&proxy),
                 403,
@@ -106,7 +106,7 @@ mod tests {
             (None, 403, vec![html], false, None),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let said = blocked(parent, &url, status, &HeaderMap::from_iter(fields), is_page);
+            let said = blocked(parent, &url, status, &HeaderMap::from_iter(headers), is_page);
             let said = said.map(|fault| fault.to_string());
             assert_eq!(said.is_some(), expected.is_some(), "{status} {said:?}");
             let remedy = "ask the proxy's administrator to allow this machine to download packages from example.org";

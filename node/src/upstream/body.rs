@@ -12,13 +12,13 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
-use super::exchange::broken;
+use super::exchange::classify_error;
 use super::pool::{HttpConnection, Pool, Route};
 use crate::fault::{Cause, Fault};
 use crate::os::rate::Limiter;
 
 /// A streaming response body. Dropping it before the end closes the connection.
-pub struct AnswerBody {
+pub struct UpstreamBody {
     /// Bytes that were read ahead and have not been returned to the reader yet.
     first: Option<Bytes>,
     /// Number of bytes remaining, if the length is known but hyper does not enforce it.
@@ -47,7 +47,7 @@ pub(super) struct BodySource {
     pub(super) route: Route,
 }
 
-impl AnswerBody {
+impl UpstreamBody {
     /// Wraps a hyper body. The `announced` length is enforced even when hyper reads until the connection closes, as it
     /// does when `Transfer-Encoding` names no actual coding.
     pub(super) fn new(
@@ -125,7 +125,7 @@ impl AnswerBody {
     }
 
     /// Sets the stall timeout and restarts it.
-    pub fn set_patience(&mut self, stall: Duration) {
+    pub fn set_stall_timeout(&mut self, stall: Duration) {
         self.stall = stall;
         self.deadline.as_mut().reset(Instant::now() + stall);
     }
@@ -183,12 +183,12 @@ impl AnswerBody {
                 Poll::Ready(Ok(Some(frame)))
             }
             Poll::Ready(Some(Err(error))) => {
-                let fault = broken(&self.source.host, &error);
-                Poll::Ready(Err(self.break_off(fault.cause)))
+                let fault = classify_error(&self.source.host, &error);
+                Poll::Ready(Err(self.abort(fault.cause)))
             }
             Poll::Ready(None) if self.left.is_some() => {
                 let detail = "the server closed the connection early".into();
-                Poll::Ready(Err(self.break_off(Cause::Truncated { host: self.source.host.clone(), detail })))
+                Poll::Ready(Err(self.abort(Cause::Truncated { host: self.source.host.clone(), detail })))
             }
             Poll::Ready(None) => {
                 self.release();
@@ -220,10 +220,10 @@ impl AnswerBody {
         }
         ready!(self.deadline.as_mut().poll(cx));
         let waited_ms = u64::try_from(self.stall.as_millis()).unwrap_or(u64::MAX);
-        Poll::Ready(Err(self.break_off(Cause::Stalled { host: self.source.host.clone(), waited_ms })))
+        Poll::Ready(Err(self.abort(Cause::Stalled { host: self.source.host.clone(), waited_ms })))
     }
 
-    fn break_off(&mut self, cause: Cause) -> Fault {
+    fn abort(&mut self, cause: Cause) -> Fault {
         self.connection = None;
         self.fault.insert(Fault::new(cause)).clone()
     }
@@ -243,7 +243,7 @@ impl AnswerBody {
     }
 }
 
-impl Body for AnswerBody {
+impl Body for UpstreamBody {
     type Data = Bytes;
     type Error = Fault;
 

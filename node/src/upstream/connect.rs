@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-use super::destination::{self, Own};
+use super::destination::{self, ListenAddress};
 use super::dial::dial;
 use super::parent;
-use super::records::{About, Name, Records};
+use super::records::{RecordKey, RecordKind, ServerRecords};
 use super::resolve::HostResolver;
 use super::stream::Stream;
 use super::tls::Tls;
@@ -42,10 +42,10 @@ impl std::fmt::Display for Hop {
 /// Opens connections to upstream servers and to the parent proxy.
 pub(super) struct Connector {
     config: config::Upstream,
-    own: Own,
+    own: ListenAddress,
     pub(super) resolver: HostResolver,
     pub(super) tls: Tls,
-    records: Arc<Records>,
+    records: Arc<ServerRecords>,
     /// Counts the connections to the parent proxy: each holds a clone.
     place: Arc<()>,
     /// The host for which the parent proxy most recently accepted a request.
@@ -55,10 +55,10 @@ pub(super) struct Connector {
 impl Connector {
     pub(super) fn new(
         config: config::Upstream,
-        own: Own,
+        own: ListenAddress,
         resolver: HostResolver,
         tls: Tls,
-        records: Arc<Records>,
+        records: Arc<ServerRecords>,
     ) -> Self {
         Self { config, own, resolver, tls, records, place: Arc::default(), permitted: Mutex::default() }
     }
@@ -69,17 +69,17 @@ impl Connector {
     }
 
     /// Connects to the server of a URL. With a parent proxy, plain HTTP connects to the proxy itself, and HTTPS uses a
-    /// tunnel that receives the loop detection headers from `fields`. `reached` is set to the server's address before
+    /// tunnel that receives the loop detection headers from `headers`. `reached` is set to the server's address before
     /// the TLS handshake starts.
     pub(super) async fn connect(
         &self,
         url: &Url,
-        fields: &HeaderMap,
-        patience: Duration,
+        headers: &HeaderMap,
+        timeout: Duration,
         reached: &Mutex<Option<SocketAddr>>,
     ) -> Result<(Stream, Hop), Fault> {
-        let deadline = Deadline::after(patience);
-        let tunnelled = url.is_https().then_some(fields);
+        let deadline = Deadline::after(timeout);
+        let tunnelled = url.is_https().then_some(headers);
         let (stream, hop) = self.reach(url.host(), url.port(), tunnelled, deadline).await?;
         if let Hop::Direct(address) = hop {
             reached.lock().replace(address);
@@ -87,7 +87,7 @@ impl Connector {
         if !url.is_https() {
             return Ok((stream, hop));
         }
-        Ok((self.secure(url.host(), stream, url.host(), deadline).await?, hop))
+        Ok((self.start_tls(url.host(), stream, url.host(), deadline).await?, hop))
     }
 
     /// Connects to a host, directly or through the parent proxy. If `hops` is given, requests a tunnel from the proxy
@@ -103,7 +103,7 @@ impl Connector {
             let (stream, address) = self.dial(host, port, deadline).await?;
             return Ok((stream, Hop::Direct(address)));
         };
-        self.judge_text(host, port)?;
+        self.check_host(host, port)?;
         let mut stream = self.dial_parent(parent, deadline).await?;
         if let Some(hops) = hops {
             let opening = parent::open_tunnel(parent, &mut stream, host, port, hops);
@@ -113,7 +113,7 @@ impl Connector {
     }
 
     /// Performs the TLS handshake with `host`. The timeout message refers to the host as `name`.
-    async fn secure(&self, host: &str, stream: Stream, name: &str, deadline: Deadline) -> Result<Stream, Fault> {
+    async fn start_tls(&self, host: &str, stream: Stream, name: &str, deadline: Deadline) -> Result<Stream, Fault> {
         let late = |late| no_connection(name, format!("the TLS handshake did not complete {late}"));
         deadline.limit(self.tls.handshake(host, stream), late).await
     }
@@ -123,29 +123,29 @@ impl Connector {
         let mut permitted = Vec::new();
         for address in self.resolve(host, deadline).await? {
             let mut address = SocketAddr::new(address.to_canonical(), port);
-            if destination::means_this_machine(host, address) && self.judge(address).is_err() {
-                address.set_ip(net::outer_address(address.is_ipv4()).unwrap_or(address.ip()));
+            if destination::means_this_machine(host, address) && self.check_address(address).is_err() {
+                address.set_ip(net::external_address(address.is_ipv4()).unwrap_or(address.ip()));
             }
-            match self.judge(address) {
+            match self.check_address(address) {
                 Ok(()) => permitted.push(address),
                 Err(why) => refusal = Some((address, why)),
             }
         }
         permitted.sort_by_cached_key(|address| self.records.get(&address_of(host, *address)).is_some());
         match refusal {
-            Some((address, why)) if permitted.is_empty() => Err(forbidden(refusal_of(host, address, why))),
+            Some((address, why)) if permitted.is_empty() => Err(forbidden(refusal_fault(host, address, why))),
             _ => race(host, &permitted, deadline).await.map(|(stream, address)| (Stream::plain(stream), address)),
         }
     }
 
     pub(super) async fn dial_parent(&self, parent: &ParentProxy, deadline: Deadline) -> Result<Stream, Fault> {
         let dialled = self.dial_proxy(&parent.host, parent.port, deadline).await;
-        let stream = dialled.map_err(|fault| parent::unreached(&parent::name(parent), fault))?;
+        let stream = dialled.map_err(|fault| parent::unreachable_fault(&parent::name(parent), fault))?;
         let stream = Stream::to_parent(stream, self.place.clone());
         if !parent.is_tls {
             return Ok(stream);
         }
-        self.secure(&parent.host, stream, &parent::name(parent), deadline).await
+        self.start_tls(&parent.host, stream, &parent::name(parent), deadline).await
     }
 
     pub(super) fn permitted(&self, host: &str) {
@@ -160,7 +160,7 @@ impl Connector {
     }
 
     /// Returns the number of open connections to the parent proxy.
-    pub(super) fn at_parent(&self) -> usize {
+    pub(super) fn parent_connections(&self) -> usize {
         Arc::strong_count(&self.place) - 1
     }
 
@@ -170,7 +170,7 @@ impl Connector {
         let mut addresses: Vec<_> = addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
         sort_for(net::own_address(), &mut addresses);
         if addresses.iter().any(|address| self.is_own(*address)) {
-            return Err(parent::itself(host, port));
+            return Err(parent::loop_fault(host, port));
         }
         race(host, &addresses, deadline).await.map(|(stream, _)| stream)
     }
@@ -183,10 +183,10 @@ impl Connector {
         deadline.limit(self.resolver.resolve(host), late).await
     }
 
-    fn judge(&self, address: SocketAddr) -> Result<(), &'static str> {
-        destination::judge(address.ip(), address.port(), &self.config.allow, &self.own)?;
+    fn check_address(&self, address: SocketAddr) -> Result<(), &'static str> {
+        destination::check_address(address.ip(), address.port(), &self.config.allow, &self.own)?;
         match !address.ip().is_loopback() && self.is_own(address) {
-            true => Err(destination::ITSELF),
+            true => Err(destination::SELF_REFUSAL),
             false => Ok(()),
         }
     }
@@ -198,8 +198,8 @@ impl Connector {
         address.port() == self.own.port && is_here()
     }
 
-    fn judge_text(&self, host: &str, port: u16) -> Result<(), Fault> {
-        destination::judge_text(host, port, &self.config.allow, &self.own)
+    fn check_host(&self, host: &str, port: u16) -> Result<(), Fault> {
+        destination::check_host(host, port, &self.config.allow, &self.own)
             .map_err(|why| forbidden(format!("{host}: {why}")))
     }
 }
@@ -212,8 +212,8 @@ pub(super) fn sort_for(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
 
 /// Returns the record name for one address of a host. It includes the host, so that a failure does not affect other
 /// hosts at the same address.
-pub(super) fn address_of(host: &str, address: SocketAddr) -> Name {
-    (About::Address, format!("{host} at {address}"))
+pub(super) fn address_of(host: &str, address: SocketAddr) -> RecordKey {
+    (RecordKind::Address, format!("{host} at {address}"))
 }
 
 async fn race(host: &str, addresses: &[SocketAddr], deadline: Deadline) -> Result<(TcpStream, SocketAddr), Fault> {
@@ -221,11 +221,11 @@ async fn race(host: &str, addresses: &[SocketAddr], deadline: Deadline) -> Resul
 }
 
 /// Explains why an address is blocked and, if possible, how to allow it.
-fn refusal_of(host: &str, address: SocketAddr, why: &str) -> String {
+fn refusal_fault(host: &str, address: SocketAddr, why: &str) -> String {
     let ip = address.ip().to_string();
     let what = if ip == host { ip } else { format!("{host} is {ip}") };
     match why {
-        destination::ITSELF => format!("{what}: {why}"),
+        destination::SELF_REFUSAL => format!("{what}: {why}"),
         _ => format!("{what}: {why} (the administrator can allow it with `[upstream] allow = [\"{address}\"]`)"),
     }
 }
@@ -242,12 +242,12 @@ fn forbidden(detail: String) -> Fault {
 #[derive(Clone, Copy)]
 pub(super) struct Deadline {
     at: Instant,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Deadline {
-    pub(super) fn after(patience: Duration) -> Self {
-        Self { at: Instant::now() + patience, patience }
+    pub(super) fn after(timeout: Duration) -> Self {
+        Self { at: Instant::now() + timeout, timeout }
     }
 
     /// Runs `work` until the deadline. On timeout, `late` builds the fault from a phrase such as "within 500 ms".
@@ -257,6 +257,6 @@ impl Deadline {
         late: impl FnOnce(String) -> Fault,
     ) -> Result<T, Fault> {
         let done = timeout_at(self.at, work).await;
-        done.unwrap_or_else(|_| Err(late(format!("within {} ms", self.patience.as_millis()))))
+        done.unwrap_or_else(|_| Err(late(format!("within {} ms", self.timeout.as_millis()))))
     }
 }

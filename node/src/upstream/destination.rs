@@ -7,7 +7,7 @@ use crate::config::AllowedDestination;
 
 /// The node's own listening addresses and port. A request sent there would loop.
 #[derive(Debug, Clone)]
-pub struct Own {
+pub struct ListenAddress {
     pub port: u16,
     pub addresses: Vec<IpAddr>,
 }
@@ -20,14 +20,19 @@ pub(super) enum HostForm {
     /// A name to be resolved.
     Name,
     /// A host that looks numeric but is not a valid address.
-    Nonsense,
+    Invalid,
 }
 
 /// The reason for blocking the node's own address, which no configuration can override.
-pub(super) const ITSELF: &str = "the address belongs to this node itself";
+pub(super) const SELF_REFUSAL: &str = "the address belongs to this node itself";
 
 /// Checks whether a node is allowed to connect to this address and port. The error is the reason for blocking it.
-pub fn judge(address: IpAddr, port: u16, allow: &[AllowedDestination], own: &Own) -> Result<(), &'static str> {
+pub fn check_address(
+    address: IpAddr,
+    port: u16,
+    allow: &[AllowedDestination],
+    own: &ListenAddress,
+) -> Result<(), &'static str> {
     let address = address.to_canonical();
     if port == 0 {
         return Err("port 0 is not a valid port");
@@ -35,7 +40,7 @@ pub fn judge(address: IpAddr, port: u16, allow: &[AllowedDestination], own: &Own
     let is_own = |a: &IpAddr| own.addresses.contains(a) || a.is_loopback() || a.is_unspecified();
     let meant = std::iter::once(address).chain(embedded_v4(address).into_iter().flatten());
     if port == own.port && meant.clone().any(|a| is_own(&a)) {
-        return Err(ITSELF);
+        return Err(SELF_REFUSAL);
     }
     if allow.iter().any(|allowed| allowed.permits(address, port)) {
         return Ok(());
@@ -50,10 +55,15 @@ pub fn judge(address: IpAddr, port: u16, allow: &[AllowedDestination], own: &Own
 }
 
 /// Checks a destination by its host text alone, for requests whose host the parent proxy resolves.
-pub(super) fn judge_text(host: &str, port: u16, allow: &[AllowedDestination], own: &Own) -> Result<(), &'static str> {
+pub(super) fn check_host(
+    host: &str,
+    port: u16,
+    allow: &[AllowedDestination],
+    own: &ListenAddress,
+) -> Result<(), &'static str> {
     match classify_host(host) {
-        HostForm::Address(address) => judge(address, port, allow, own),
-        HostForm::Nonsense => Err("the host looks like an IP address but is not a valid one"),
+        HostForm::Address(address) => check_address(address, port, allow, own),
+        HostForm::Invalid => Err("the host looks like an IP address but is not a valid one"),
         HostForm::Name if is_localhost(host) => Err("this machine's own addresses are blocked"),
         HostForm::Name if !is_usual(port) => Err("ports below 1024 other than 80 and 443 are blocked"),
         HostForm::Name => Ok(()),
@@ -89,13 +99,13 @@ fn is_refused(address: IpAddr) -> bool {
                 || v6.is_unspecified()
                 || v6.is_unicast_link_local()
                 || v6.is_multicast()
-                || is_metadata(v6)
+                || is_cloud_metadata(v6)
         }
     }
 }
 
 /// Returns whether this is the unique local address of the EC2 instance metadata service.
-fn is_metadata(v6: Ipv6Addr) -> bool {
+fn is_cloud_metadata(v6: Ipv6Addr) -> bool {
     v6 == Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)
 }
 
@@ -127,7 +137,7 @@ pub(super) fn classify_host(host: &str) -> HostForm {
     match inet_aton(host) {
         _ if !is_number => HostForm::Name,
         Some(address) => HostForm::Address(address.into()),
-        None => HostForm::Nonsense,
+        None => HostForm::Invalid,
     }
 }
 
@@ -167,7 +177,7 @@ mod tests {
     #[test]
     fn only_permitted_addresses_and_ports_pass() {
         let allow = [AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: Some(8000) }];
-        let own = Own { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
+        let own = ListenAddress { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
         for (address, port, permitted) in [
             ("192.0.2.1", 80, true),
             ("10.0.0.1", 8080, true),
@@ -206,14 +216,14 @@ mod tests {
             ("192.168.1.5", 80, true),
             ("127.0.0.1", 3142, false),
         ] {
-            let judged = judge(address.parse().unwrap(), port, &allow, &own);
+            let judged = check_address(address.parse().unwrap(), port, &allow, &own);
             assert_eq!(judged.is_ok(), permitted, "{address} {port}: {judged:?}");
         }
     }
 
     #[test]
     fn destination_behind_parent_is_checked_by_host_text() {
-        let own = Own { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
+        let own = ListenAddress { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
         for (host, port, permitted) in [
             ("example.org", 80, true),
             ("10.0.0.1", 8080, true),
@@ -227,13 +237,13 @@ mod tests {
             ("example.org", 25, false),
             ("999.1", 80, false),
         ] {
-            assert_eq!(judge_text(host, port, &[], &own).is_ok(), permitted, "{host} {port}");
+            assert_eq!(check_host(host, port, &[], &own).is_ok(), permitted, "{host} {port}");
         }
     }
 
     #[test]
     fn loopback_host_name_on_web_port_means_this_machine() {
-        for (host, address, is_meant) in [
+        for (host, address, is_selected) in [
             ("lab.example.org", "127.0.1.1:80", true),
             ("lab", "127.0.0.2:443", true),
             ("lab", "[::1]:80", true),
@@ -243,7 +253,7 @@ mod tests {
             ("127.0.1.1", "127.0.1.1:80", false),
             ("127.1", "127.0.0.1:80", false),
         ] {
-            assert_eq!(means_this_machine(host, address.parse().unwrap()), is_meant, "{host} {address}");
+            assert_eq!(means_this_machine(host, address.parse().unwrap()), is_selected, "{host} {address}");
         }
     }
 
@@ -260,12 +270,12 @@ mod tests {
             ("10.1.2", v4(10, 1, 0, 2)),
             ("0", v4(0, 0, 0, 0)),
             ("::1", HostForm::Address("::1".parse().unwrap())),
-            ("256.0.0.1", HostForm::Nonsense),
-            ("1.2.3.4.5", HostForm::Nonsense),
-            ("4294967296", HostForm::Nonsense),
-            ("08.0.0.1", HostForm::Nonsense),
-            ("a.1", HostForm::Nonsense),
-            ("1.0xg", HostForm::Nonsense),
+            ("256.0.0.1", HostForm::Invalid),
+            ("1.2.3.4.5", HostForm::Invalid),
+            ("4294967296", HostForm::Invalid),
+            ("08.0.0.1", HostForm::Invalid),
+            ("a.1", HostForm::Invalid),
+            ("1.0xg", HostForm::Invalid),
             ("example.org", HostForm::Name),
             ("1.example", HostForm::Name),
             ("127.0.0.1.example", HostForm::Name),

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::fault::{Cause, Fault};
-use crate::os::in_turn::InTurn;
+use crate::os::hedge::HedgedAttempts;
 
 /// Delay before the next address is tried in parallel (RFC 8305 section 5).
 const STAGGER: Duration = Duration::from_millis(250);
@@ -64,7 +64,7 @@ where
 {
     let dial = &dial;
     let attempt = |address| async move { (address, dial(address).await) }.boxed();
-    let mut attempts = InTurn::new(STAGGER, addresses.into_iter().map(attempt));
+    let mut attempts = HedgedAttempts::new(STAGGER, addresses.into_iter().map(attempt));
     let mut failures = Vec::new();
     while let Some((address, outcome)) = attempts.next().await {
         match outcome {
@@ -72,12 +72,12 @@ where
             Err(error) => failures.push((error.kind(), dial_fault(address, &error))),
         }
     }
-    Err(worst(failures))
+    Err(combined_fault(failures))
 }
 
 /// Selects the fault to report. Other errors outrank a refusal, because those addresses may still become reachable. A
 /// missing route ranks last, because lacking IPv6 says nothing about a host that also has IPv4.
-fn worst(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
+fn combined_fault(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
     let rank = |kind| match kind {
         io::ErrorKind::ConnectionRefused => 1,
         io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => 2,

@@ -26,7 +26,7 @@ const HEAD_MAX: usize = 300 * 1024;
 const HEADERS_MAX: usize = 512;
 
 /// A request's body.
-pub type OutBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
+pub type RequestBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
 /// Starts an HTTP/1.1 client on a stream. Each read returns at most `read_max` bytes.
 pub(super) async fn open(stream: Stream, hop: Hop, host: &Arc<str>, read_max: usize) -> Result<HttpConnection, Fault> {
@@ -43,21 +43,21 @@ pub(super) async fn open(stream: Stream, hop: Hop, host: &Arc<str>, read_max: us
         .max_headers(HEADERS_MAX)
         .handshake(TokioIo::new(stream))
         .await;
-    let (sender, driver) = opened.map_err(|error| broken(host, &error))?;
+    let (sender, driver) = opened.map_err(|error| classify_error(host, &error))?;
     Ok(HttpConnection::new(sender, driver, received, hop))
 }
 
-/// Sends a request and waits up to `patience` for the response headers. The timeout is extended while an upload makes
+/// Sends a request and waits up to `timeout` for the response headers. The timeout is extended while an upload makes
 /// progress.
 pub(super) async fn exchange(
     mut connection: HttpConnection,
     request: http::Request<()>,
-    body: Option<OutBody>,
+    body: Option<RequestBody>,
     host: &Arc<str>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(Response<Incoming>, HttpConnection), Fault> {
     let received_before = connection.received.bytes();
-    connection.received.begin_answer();
+    connection.received.begin_response();
     let sent = Arc::new(AtomicU64::new(0));
     let body = match body {
         None => Empty::new().map_err(|never| match never {}).boxed_unsync(),
@@ -70,16 +70,16 @@ pub(super) async fn exchange(
             body.map_frame(count).boxed_unsync()
         }
     };
-    let mut answer = pin!(connection.sender.send_request(request.map(|()| body)));
+    let mut reply = pin!(connection.sender.send_request(request.map(|()| body)));
     loop {
         let sent_before = sent.load(Ordering::Relaxed);
-        let fault = match tokio::time::timeout(patience, connection.drive(answer.as_mut())).await {
+        let fault = match tokio::time::timeout(timeout, connection.drive(reply.as_mut())).await {
             Ok(Ok(response)) => return Ok((response, connection)),
-            Ok(Err(error)) => broken(host, &error),
+            Ok(Err(error)) => classify_error(host, &error),
             Err(_) if sent.load(Ordering::Relaxed) > sent_before => continue,
             Err(_) => {
-                let waited_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
-                Fault::new(Cause::NoAnswer { host: host.clone(), waited_ms })
+                let waited_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+                Fault::new(Cause::NoResponse { host: host.clone(), waited_ms })
             }
         };
         return Err(match fault.cause {
@@ -95,7 +95,7 @@ pub(super) async fn exchange(
 }
 
 /// Converts a hyper error into a fault.
-pub(super) fn broken(host: &Arc<str>, error: &hyper::Error) -> Fault {
+pub(super) fn classify_error(host: &Arc<str>, error: &hyper::Error) -> Fault {
     let mut detail = error.to_string();
     let mut kind = None;
     let mut source = Error::source(error);

@@ -15,19 +15,19 @@ use crate::rules::resume::{ContentRange, decimal};
 
 /// The properties of a request that determine which responses are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ExpectedAnswer {
+pub(super) struct ExpectedResponse {
     range: bool,
     /// Whether the range uses a unit other than bytes, in which case `Content-Range` is not validated.
     foreign_unit: bool,
     condition: bool,
 }
 
-impl ExpectedAnswer {
-    pub(super) fn of(fields: &HeaderMap) -> Self {
-        let has = |names: &[HeaderName]| names.iter().any(|name| fields.contains_key(name));
+impl ExpectedResponse {
+    pub(super) fn of(headers: &HeaderMap) -> Self {
+        let has = |names: &[HeaderName]| names.iter().any(|name| headers.contains_key(name));
         Self {
             range: has(&[RANGE]),
-            foreign_unit: fields.get(RANGE).is_some_and(|range| !is_of_bytes(range)),
+            foreign_unit: headers.get(RANGE).is_some_and(|range| !has_byte_unit(range)),
             condition: has(&[IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_MATCH, IF_UNMODIFIED_SINCE, IF_RANGE]),
         }
     }
@@ -41,25 +41,25 @@ impl ExpectedAnswer {
         self,
         host: &Arc<str>,
         status: StatusCode,
-        fields: &mut HeaderMap,
+        headers: &mut HeaderMap,
     ) -> Result<StatusCode, Fault> {
-        let range = ContentRange::of(fields);
+        let range = ContentRange::of(headers);
         if let Some(range) = &range {
-            fields.insert(CONTENT_RANGE, range.to_value());
+            headers.insert(CONTENT_RANGE, range.to_value());
         }
         // Some servers send 206 with the complete content although no range was requested.
         let is_whole =
             status == StatusCode::PARTIAL_CONTENT && !self.range && range.is_some_and(|range| range.is_all());
-        let status = if is_whole && is_sound_partial(fields) { StatusCode::OK } else { status };
+        let status = if is_whole && is_valid_partial(headers) { StatusCode::OK } else { status };
         if is_whole {
-            fields.remove(CONTENT_RANGE);
+            headers.remove(CONTENT_RANGE);
         }
         let wrong = match status.as_u16() {
             101 => Some("101 although no upgrade was requested"),
             206 if !self.range => Some("206 although no range was requested"),
-            206 if !self.foreign_unit && !is_sound_partial(fields) => Some("206 with an invalid Content-Range"),
+            206 if !self.foreign_unit && !is_valid_partial(headers) => Some("206 with an invalid Content-Range"),
             304 if !self.condition => Some("304 although the request was not conditional"),
-            _ => settle_framing(status, fields).err(),
+            _ => normalise_framing(status, headers).err(),
         };
         let fault = |detail: &str| Fault::new(Cause::Malformed { host: host.clone(), detail: detail.into() });
         wrong.map_or(Ok(status), |detail| Err(fault(detail)))
@@ -67,29 +67,29 @@ impl ExpectedAnswer {
 }
 
 /// Leaves at most one `Content-Length`, and none if `Transfer-Encoding` overrides it (RFC 9112 section 6.3).
-fn settle_framing(status: StatusCode, fields: &mut HeaderMap) -> Result<(), &'static str> {
-    if fields.contains_key(TRANSFER_ENCODING) {
-        let superfluous = match quirks::transfer_codings(fields)[..] {
+fn normalise_framing(status: StatusCode, headers: &mut HeaderMap) -> Result<(), &'static str> {
+    if headers.contains_key(TRANSFER_ENCODING) {
+        let superfluous = match quirks::transfer_codings(headers)[..] {
             [one] if one.eq_ignore_ascii_case(b"chunked") => CONTENT_LENGTH,
             [] => TRANSFER_ENCODING,
             _ => return Err("a transfer coding other than chunked, although none was offered"),
         };
-        fields.remove(superfluous);
+        headers.remove(superfluous);
     }
     if status == StatusCode::NO_CONTENT {
-        fields.remove(CONTENT_LENGTH);
+        headers.remove(CONTENT_LENGTH);
     }
-    match length(fields)? {
-        Some(length) => fields.insert(CONTENT_LENGTH, HeaderValue::from(length)),
+    match length(headers)? {
+        Some(length) => headers.insert(CONTENT_LENGTH, HeaderValue::from(length)),
         None => None,
     };
     Ok(())
 }
 
 /// Returns the `Content-Length`. Repeated values are allowed if they are identical (RFC 9110 section 8.6).
-fn length(fields: &HeaderMap) -> Result<Option<u64>, &'static str> {
+fn length(headers: &HeaderMap) -> Result<Option<u64>, &'static str> {
     let mut length = None;
-    for value in fields.get_all(CONTENT_LENGTH) {
+    for value in headers.get_all(CONTENT_LENGTH) {
         for number in value.as_bytes().split(|b| *b == b',') {
             let number = decimal(number.trim_ascii()).ok_or("a Content-Length that is not a number")?;
             if length.replace(number).is_some_and(|earlier| earlier != number) {
@@ -101,17 +101,18 @@ fn length(fields: &HeaderMap) -> Result<Option<u64>, &'static str> {
 }
 
 /// Returns whether a 206 response is multipart or has a valid range that matches its body length.
-fn is_sound_partial(fields: &HeaderMap) -> bool {
-    let text = |name| fields.get(name).and_then(|v: &HeaderValue| v.to_str().ok()).unwrap_or_default();
-    if !fields.contains_key(CONTENT_RANGE) {
+fn is_valid_partial(headers: &HeaderMap) -> bool {
+    let text = |name| headers.get(name).and_then(|v: &HeaderValue| v.to_str().ok()).unwrap_or_default();
+    if !headers.contains_key(CONTENT_RANGE) {
         return text(CONTENT_TYPE).to_ascii_lowercase().starts_with("multipart/byteranges");
     }
-    let range = ContentRange::of(fields).filter(|range| range.is_possible());
-    let fits = |range: ContentRange| length(fields).is_ok_and(|length| length.is_none_or(|length| range.is_of(length)));
+    let range = ContentRange::of(headers).filter(|range| range.is_possible());
+    let fits =
+        |range: ContentRange| length(headers).is_ok_and(|length| length.is_none_or(|length| range.is_of(length)));
     range.is_some_and(fits)
 }
 
-fn is_of_bytes(range: &HeaderValue) -> bool {
+fn has_byte_unit(range: &HeaderValue) -> bool {
     range.as_bytes().trim_ascii_start().get(..5).is_some_and(|unit| unit.eq_ignore_ascii_case(b"bytes"))
 }
 
@@ -119,14 +120,14 @@ fn is_of_bytes(range: &HeaderValue) -> bool {
 mod tests {
     use super::*;
 
-    fn fields(list: &[(&str, &str)]) -> HeaderMap {
+    fn headers(list: &[(&str, &str)]) -> HeaderMap {
         list.iter().map(|(n, v)| (n.parse::<HeaderName>().unwrap(), v.parse().unwrap())).collect()
     }
 
-    fn verdict(asked: &[(&str, &str)], status: u16, answer: &[(&str, &str)]) -> Result<HeaderMap, Fault> {
-        let mut answer = fields(answer);
+    fn verdict(asked: &[(&str, &str)], status: u16, response: &[(&str, &str)]) -> Result<HeaderMap, Fault> {
+        let mut response = headers(response);
         let status = StatusCode::from_u16(status).unwrap();
-        ExpectedAnswer::of(&fields(asked)).check(&"example.org".into(), status, &mut answer).map(|_| answer)
+        ExpectedResponse::of(&headers(asked)).check(&"example.org".into(), status, &mut response).map(|_| response)
     }
 
     #[test]
@@ -136,7 +137,7 @@ mod tests {
         let conditional = [("if-none-match", "\"v\"")];
         let none: [(&str, &str); 0] = [];
         let lines = [("range", "lines=0-1")];
-        for (asked, status, answer, good) in [
+        for (asked, status, response, good) in [
             (&none[..], 200, &none[..], true),
             (&none, 999, &none, true),
             (&none, 416, &none, true),
@@ -163,14 +164,14 @@ mod tests {
             (&none, 304, &none, false),
             (&conditional, 304, &none, true),
         ] {
-            assert_eq!(verdict(asked, status, answer).is_ok(), good, "{asked:?} {status} {answer:?}");
+            assert_eq!(verdict(asked, status, response).is_ok(), good, "{asked:?} {status} {response:?}");
         }
     }
 
     #[test]
     fn framing_headers_are_normalised_or_rejected() {
-        let length = |answer: &[(&str, &str)]| {
-            verdict(&[], 200, answer).map(|f| f.get(CONTENT_LENGTH).map(|v| v.to_str().unwrap().to_owned()))
+        let length = |response: &[(&str, &str)]| {
+            verdict(&[], 200, response).map(|f| f.get(CONTENT_LENGTH).map(|v| v.to_str().unwrap().to_owned()))
         };
         assert_eq!(length(&[("content-length", "3")]).unwrap().as_deref(), Some("3"));
         assert_eq!(length(&[("content-length", "3"), ("content-length", "3")]).unwrap().as_deref(), Some("3"));

@@ -7,9 +7,9 @@ use http::header::{DATE, RANGE, RETRY_AFTER};
 use http::{HeaderMap, Method, StatusCode};
 use tokio::sync::Semaphore;
 
-use super::attempt::own_values;
-use super::records::{About, Name, ServerState, USUAL};
-use super::{Answer, Patience, Request, Upstreams, fields, parent};
+use super::attempt::copy_header_values;
+use super::records::{DEFAULT_TTL, RecordKey, RecordKind, ServerState};
+use super::{Request, Timeouts, UpstreamResponse, Upstreams, headers, parent};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
@@ -17,54 +17,58 @@ use crate::os::{entropy, tasks};
 use crate::rules::quirks;
 
 /// How long `reaches` waits. The apt proxy detection script allows each node only one second.
-const REACHED_SOON: Duration = Duration::from_millis(500);
+const REACHABILITY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum `Retry-After` delay that is honoured.
 const BUSY_MAX: Duration = Duration::from_secs(300);
 
-/// The interval between probes starts at `PROBE_FIRST` and doubles up to `PROBE_LAST`.
-const PROBE_FIRST: Duration = Duration::from_secs(1);
-const PROBE_LAST: Duration = Duration::from_secs(30);
+/// The interval between probes starts at `PROBE_DELAY_MIN` and doubles up to `PROBE_DELAY_MAX`.
+const PROBE_DELAY_MIN: Duration = Duration::from_secs(1);
+const PROBE_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Limits the number of concurrent probes.
-static PROBES: Semaphore = Semaphore::const_new(64);
+static PROBES_MAX: Semaphore = Semaphore::const_new(64);
 
 impl Upstreams {
     /// Returns the recorded fault if this URL is busy or its host is unreachable.
     pub fn down(&self, url: &Url) -> Option<Fault> {
         let records = &self.0.records;
-        records.fault(&(About::Url, url.to_string())).or_else(|| self.way_to(url).find_map(|host| records.down(&host)))
+        records
+            .fault(&(RecordKind::Url, url.to_string()))
+            .or_else(|| self.route_to(url).find_map(|host| records.down(&host)))
     }
 
     /// Records that this URL's host sent content that does not match the repository's checksum.
     pub fn distrust(&self, url: &Url, fault: &Fault) {
-        self.0.records.insert((About::Content, host_of(url)), ServerState::Fault(fault.clone()), USUAL);
+        self.0.records.insert((RecordKind::Content, host_of(url)), ServerState::Fault(fault.clone()), DEFAULT_TTL);
     }
 
     /// Returns whether this URL's host has recently sent content with a wrong checksum.
     pub fn is_distrusted(&self, url: &Url) -> bool {
-        self.0.records.get(&(About::Content, host_of(url))).is_some()
+        self.0.records.get(&(RecordKind::Content, host_of(url))).is_some()
     }
 
     /// Returns whether this URL's host is reachable, sending a request if there is no recent record. If the response
-    /// takes longer than `REACHED_SOON`, the host counts as reachable unless it was down the last time.
+    /// takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was down the last time.
     pub async fn reaches(&self, url: &Url) -> bool {
         if self.down(url).is_some() {
             return false;
         }
         let records = &self.0.records;
-        if records.get(&(About::Host, host_of(url))).is_some_and(|record| matches!(record.reason, ServerState::Answers))
+        if records
+            .get(&(RecordKind::Host, host_of(url)))
+            .is_some_and(|record| matches!(record.reason, ServerState::Responding))
         {
             return true;
         }
-        let fields = HeaderMap::new();
+        let headers = HeaderMap::new();
         let request =
-            Request { method: Method::HEAD, url: url.clone(), fields, body: None, patience: Patience::OF_CLIENTS };
+            Request { method: Method::HEAD, url: url.clone(), headers, body: None, timeouts: Timeouts::LIKE_CLIENTS };
         let upstreams = self.clone();
         let asking = tasks::spawn("reach", async move { upstreams.send(request).await.is_ok() });
-        match tokio::time::timeout(REACHED_SOON, asking).await {
+        match tokio::time::timeout(REACHABILITY_TIMEOUT, asking).await {
             Ok(reached) => reached.unwrap_or(true),
-            Err(_) => !self.way_to(url).any(|host| records.was_down(&host)),
+            Err(_) => !self.route_to(url).any(|host| records.was_down(&host)),
         }
     }
 
@@ -76,9 +80,9 @@ impl Upstreams {
     /// Probes an unreachable host with exponential backoff until it responds or its record expires. The probe is an
     /// HTTP request, because a host can accept connections without responding. It requests `/` first: any response
     /// shows that the host is up, whereas the failed URL may simply be slow.
-    fn probe(self, host: Name, since: Timestamp, url: Url, fields: HeaderMap) -> BoxFuture<'static, ()> {
+    fn probe(self, host: RecordKey, since: Timestamp, url: Url, headers: HeaderMap) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut wait = PROBE_FIRST;
+            let mut wait = PROBE_DELAY_MIN;
             for attempt in 0_u32.. {
                 // Add up to 25% jitter so that nodes do not probe at the same time.
                 tokio::time::sleep(wait + wait * u32::from(entropy::random_bytes()[0]) / 1024).await;
@@ -86,53 +90,53 @@ impl Upstreams {
                     return;
                 }
                 let (method, range) = quirks::probe(attempt);
-                let mut fields = fields.clone();
-                fields.extend(range.map(|range| (RANGE, range)));
+                let mut headers = headers.clone();
+                headers.extend(range.map(|range| (RANGE, range)));
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
-                let request = Request { method, url, fields, body: None, patience: Patience::OF_CLIENTS };
-                let _turn = PROBES.acquire().await;
-                if let Err(fault) = self.judge(request, None, true).await {
+                let request = Request { method, url, headers, body: None, timeouts: Timeouts::LIKE_CLIENTS };
+                let _turn = PROBES_MAX.acquire().await;
+                if let Err(fault) = self.send_and_record(request, None, true).await {
                     tracing::debug!(host = host.1, %fault, "still unreachable");
                 }
-                wait = (wait * 2).min(PROBE_LAST);
+                wait = (wait * 2).min(PROBE_DELAY_MAX);
             }
         })
     }
 
-    pub(super) fn remember_answer(&self, url: &Url, answer: &Answer) {
+    pub(super) fn record_response(&self, url: &Url, response: &UpstreamResponse) {
         let records = &self.0.records;
-        for host in self.way_to(url) {
-            records.insert(host, ServerState::Answers, USUAL);
+        for host in self.route_to(url) {
+            records.insert(host, ServerState::Responding, DEFAULT_TTL);
         }
-        let name = (About::Url, url.to_string());
-        match retry_after(&answer.fields, self.0.clock.now(), BUSY_MAX).filter(|_| is_busy(answer.status)) {
+        let name = (RecordKind::Url, url.to_string());
+        match retry_after(&response.headers, self.0.clock.now(), BUSY_MAX).filter(|_| is_busy(response.status)) {
             Some(wait) => {
-                let fault = Fault::status(url.host(), answer.status, &answer.fields);
+                let fault = Fault::status(url.host(), response.status, &response.headers);
                 records.insert(name, ServerState::Fault(fault), wait);
             }
             None => records.remove(&name),
         }
     }
 
-    pub(super) fn remember_failure(&self, url: &Url, mut fields: HeaderMap, fault: &Fault) {
+    pub(super) fn record_failure(&self, url: &Url, mut headers: HeaderMap, fault: &Fault) {
         use Cause::*;
         let is_no_connection = matches!(fault.cause, NameNotFound { .. } | Refused { .. } | NoConnection { .. });
-        if !is_no_connection && !matches!(fault.cause, Tls { .. } | Parent { .. } | NoAnswer { .. }) {
+        if !is_no_connection && !matches!(fault.cause, Tls { .. } | Parent { .. } | NoResponse { .. }) {
             return;
         }
         // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it.
         let parent = self.parent_of(url).filter(|_| is_no_connection);
-        let host = (About::Host, parent.unwrap_or_else(|| host_of(url)));
+        let host = (RecordKind::Host, parent.unwrap_or_else(|| host_of(url)));
         if let Some(since) = self.0.records.failed(&host, fault, url) {
-            fields::keep_only_introduction(&mut fields);
-            own_values(&mut fields);
-            tasks::spawn("probe", self.clone().probe(host, since, url.clone(), fields));
+            headers::keep_only_client_identity(&mut headers);
+            copy_header_values(&mut headers);
+            tasks::spawn("probe", self.clone().probe(host, since, url.clone(), headers));
         }
     }
 
     /// Returns the record names of the parent proxy, if one is used, and of the URL's server.
-    fn way_to(&self, url: &Url) -> impl Iterator<Item = Name> {
-        self.parent_of(url).into_iter().chain([host_of(url)]).map(|host| (About::Host, host))
+    fn route_to(&self, url: &Url) -> impl Iterator<Item = RecordKey> {
+        self.parent_of(url).into_iter().chain([host_of(url)]).map(|host| (RecordKind::Host, host))
     }
 
     /// Returns the parent proxy's name in the records, if this URL goes through it.
@@ -153,12 +157,12 @@ pub(super) fn host_of(url: &Url) -> String {
 
 /// Parses `Retry-After` (RFC 9110 section 10.2.3), capped at `longest`. A date is interpreted relative to the
 /// response's `Date` header, so that clock skew does not matter.
-pub(super) fn retry_after(fields: &HeaderMap, now: Timestamp, longest: Duration) -> Option<Duration> {
-    let value = fields.get(RETRY_AFTER)?.to_str().ok()?.trim();
+pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp, longest: Duration) -> Option<Duration> {
+    let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match value.parse::<u64>() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) if !value.is_empty() && value.bytes().all(|b| b.is_ascii_digit()) => longest,
-        Err(_) => date(value)?.since(fields.get(DATE).and_then(|now| date(now.to_str().ok()?)).unwrap_or(now)),
+        Err(_) => date(value)?.since(headers.get(DATE).and_then(|now| date(now.to_str().ok()?)).unwrap_or(now)),
     };
     Some(wait.min(longest)).filter(|wait| !wait.is_zero())
 }
@@ -178,20 +182,20 @@ mod tests {
     #[test]
     fn retry_after_date_is_relative_to_server_clock() {
         let date = |text: &str| text.parse().unwrap();
-        let fields = HeaderMap::from_iter([
+        let headers = HeaderMap::from_iter([
             (RETRY_AFTER, date("Sun, 06 Nov 1994 08:49:37 GMT")),
             (DATE, date("Sun, 06 Nov 1994 08:49:07 GMT")),
         ]);
         for own_clock in [0, 784_111_700, 2_000_000_000] {
-            assert_eq!(retry_after(&fields, at(own_clock), BUSY_MAX), Some(Duration::from_secs(30)));
+            assert_eq!(retry_after(&headers, at(own_clock), BUSY_MAX), Some(Duration::from_secs(30)));
         }
     }
 
     #[test]
     fn retry_after_accepts_seconds_and_dates() {
         let wait = |value: &str| {
-            let fields = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
-            retry_after(&fields, at(784_111_700), BUSY_MAX).map(|d| d.as_secs())
+            let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
+            retry_after(&headers, at(784_111_700), BUSY_MAX).map(|d| d.as_secs())
         };
         for (value, expected) in [
             ("10", Some(10)),

@@ -19,10 +19,10 @@ use crate::fault::{Cause, Fault};
 const USUAL_MAX: usize = 24;
 const PACKAGES_MAX: usize = 20;
 
-/// Hard limit per host. The extra connections go to requests that have waited for `LONG`, in case all others are slow
-/// or hung.
+/// Hard limit per host. The extra connections go to requests that have waited for `LONG_WAIT`, in case all others are
+/// slow or hung.
 pub(super) const CONNECTIONS_MAX: usize = 32;
-const LONG: Duration = Duration::from_secs(3);
+const LONG_WAIT: Duration = Duration::from_secs(3);
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Purpose {
 pub(super) struct HostLimit(Mutex<HashMap<String, Arc<HostPermits>>>);
 
 struct HostPermits {
-    usual: Arc<Semaphore>,
+    regular: Arc<Semaphore>,
     packages: Arc<Semaphore>,
     extra: Arc<Semaphore>,
 }
@@ -57,15 +57,15 @@ pub(super) struct ConnectionPermit {
 }
 
 impl HostLimit {
-    /// Waits up to `patience` for a connection permit.
+    /// Waits up to `time_limit` for a connection permit.
     ///
     /// # Errors
     /// Fails with `Limit` if no connection becomes free in time.
-    pub(super) async fn enter(
+    pub(super) async fn acquire(
         &self,
         host: String,
         purpose: Purpose,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<ConnectionPermit, Fault> {
         let limits = self.limits(&host);
         let in_turn = async {
@@ -73,22 +73,22 @@ impl HostLimit {
                 Purpose::Package => permit(&limits.packages).await,
                 Purpose::Metadata => None,
             };
-            [permit(&limits.usual).await, package]
+            [permit(&limits.regular).await, package]
         };
         let after_long = async {
-            sleep(LONG).await;
+            sleep(LONG_WAIT).await;
             tokio::select! {
-                usual = permit(&limits.usual) => [usual, None],
+                usual = permit(&limits.regular) => [usual, None],
                 extra = permit(&limits.extra) => [extra, None],
             }
         };
         let either = async {
             tokio::select! { permits = in_turn => permits, permits = after_long => permits }
         };
-        match timeout(patience, either).await {
+        match timeout(time_limit, either).await {
             Ok(permits) => Ok(ConnectionPermit { _permits: permits, _limits: limits }),
             Err(_) => {
-                let seconds = patience.as_secs();
+                let seconds = time_limit.as_secs();
                 let detail = format!(
                     "all {CONNECTIONS_MAX} connections that a node opens to {host} have been in use for \
                      {seconds} s; the server is slow or there are too many requests for it"
@@ -110,7 +110,7 @@ impl Default for HostPermits {
     fn default() -> Self {
         let [usual, packages, extra] =
             [USUAL_MAX, PACKAGES_MAX, CONNECTIONS_MAX - USUAL_MAX].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { usual, packages, extra }
+        Self { regular: usual, packages, extra }
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
     use futures_util::future::BoxFuture;
     use tokio::time::Instant;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Takes all immediately available permits. Returns them with the first request that has to wait.
     fn fill(
@@ -135,7 +135,7 @@ mod tests {
         let mut places = Vec::new();
         loop {
             let limit = limit.clone();
-            let mut entering = async move { limit.enter("a:80".into(), purpose, PATIENCE).await }.boxed();
+            let mut entering = async move { limit.acquire("a:80".into(), purpose, TIMEOUT).await }.boxed();
             match entering.as_mut().now_or_never() {
                 Some(place) => places.push(place.ok().unwrap()),
                 None => return (places, entering),
@@ -149,7 +149,7 @@ mod tests {
         let (mut packages, mut package) = fill(&limit, Purpose::Package);
         let (metadata, mut index) = fill(&limit, Purpose::Metadata);
         assert_eq!((packages.len(), metadata.len()), (PACKAGES_MAX, USUAL_MAX - PACKAGES_MAX));
-        assert!(limit.enter("b:80".into(), Purpose::Package, PATIENCE).now_or_never().is_some(), "another host");
+        assert!(limit.acquire("b:80".into(), Purpose::Package, TIMEOUT).now_or_never().is_some(), "another host");
         packages.pop();
         assert!(package.as_mut().now_or_never().is_none());
         let index = index.as_mut().now_or_never().unwrap();
@@ -166,13 +166,13 @@ mod tests {
         let (limit, start) = (Arc::new(HostLimit::default()), Instant::now());
         let (mut all, waiting) = fill(&limit, Purpose::Package);
         all.push(waiting.await.ok().unwrap());
-        assert_eq!(start.elapsed(), LONG);
+        assert_eq!(start.elapsed(), LONG_WAIT);
         while all.len() < CONNECTIONS_MAX {
-            all.push(limit.enter("a:80".into(), Purpose::Package, PATIENCE).await.ok().unwrap());
+            all.push(limit.acquire("a:80".into(), Purpose::Package, TIMEOUT).await.ok().unwrap());
         }
         let start = Instant::now();
-        let fault = limit.enter("a:80".into(), Purpose::Metadata, PATIENCE).await.err().unwrap();
-        assert_eq!((fault.label(), start.elapsed()), ("limit", PATIENCE));
+        let fault = limit.acquire("a:80".into(), Purpose::Metadata, TIMEOUT).await.err().unwrap();
+        assert_eq!((fault.label(), start.elapsed()), ("limit", TIMEOUT));
         assert!(fault.to_string().contains("32 connections that a node opens to a:80"), "{fault}");
     }
 

@@ -10,15 +10,15 @@ mod blocked;
 mod body;
 mod certificates;
 mod connect;
-mod crowded;
 pub mod destination;
 mod dial;
 mod exchange;
 mod expectation;
-mod fields;
+mod headers;
 mod health;
 mod host_limit;
 mod parent;
+mod parent_limit;
 mod pool;
 mod records;
 mod redirect;
@@ -35,25 +35,25 @@ use futures_util::FutureExt;
 use http::header::LOCATION;
 use http::{HeaderMap, Method, StatusCode};
 
-pub use body::AnswerBody;
+pub use body::UpstreamBody;
 pub use connect::Hop;
-pub use destination::Own;
-pub use exchange::OutBody;
-pub use fields::{introduction, strip_hop_by_hop};
+pub use destination::ListenAddress;
+pub use exchange::RequestBody;
+pub use headers::{client_identity_headers, strip_hop_by_hop};
 pub use redirect::{resolve, same_server};
 pub use registries::registry;
 pub use stream::Stream;
 
 use crate::config;
 use crate::content::Url;
-use crate::fault::{Cause, Fault, Whose};
+use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::Limiter;
 use connect::{Connector, Deadline};
 use health::{host_of, is_busy};
 use host_limit::{ConnectionPermit, HostLimit, Purpose};
 use pool::Pool;
-use records::{About, Records};
+use records::{RecordKind, ServerRecords};
 use registries::Tokens;
 use resolve::HostResolver;
 use tls::Tls;
@@ -66,11 +66,11 @@ const READ_MAX: usize = 1024 * 1024;
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Connect timeout for a host that is recorded as unreachable. An unresponsive name server can use 5 seconds of it.
-const DOWN_PATIENCE: Duration = Duration::from_secs(15);
+const DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The timeouts of an upstream request.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct Timeouts {
     /// Timeout for connecting, including name resolution, TLS and any tunnel through the parent proxy.
     pub connect: Duration,
     /// Timeout for the response headers, extended while the request body is still being sent.
@@ -79,9 +79,9 @@ pub struct Patience {
     pub stall: Duration,
 }
 
-impl Patience {
+impl Timeouts {
     /// The timeouts that dnf and apt use for the first byte and between later bytes.
-    pub const OF_CLIENTS: Self =
+    pub const LIKE_CLIENTS: Self =
         Self { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
 }
 
@@ -90,29 +90,29 @@ pub struct Request {
     pub method: Method,
     pub url: Url,
     /// End-to-end headers. `Host` is derived from the URL.
-    pub fields: HeaderMap,
-    pub body: Option<OutBody>,
-    pub patience: Patience,
+    pub headers: HeaderMap,
+    pub body: Option<RequestBody>,
+    pub timeouts: Timeouts,
 }
 
 impl Request {
     /// Creates a request with no body and the same timeouts as a package manager.
-    pub fn new(method: Method, url: Url, fields: HeaderMap) -> Self {
-        Self { method, url, fields, body: None, patience: Patience::OF_CLIENTS }
+    pub fn new(method: Method, url: Url, headers: HeaderMap) -> Self {
+        Self { method, url, headers, body: None, timeouts: Timeouts::LIKE_CLIENTS }
     }
 
     /// Copies the request for another attempt. The body cannot be replayed and is omitted.
-    fn again(&self) -> Self {
-        let (method, url, fields) = (self.method.clone(), self.url.clone(), self.fields.clone());
-        Self { method, url, fields, body: None, patience: self.patience }
+    fn try_clone(&self) -> Self {
+        let (method, url, headers) = (self.method.clone(), self.url.clone(), self.headers.clone());
+        Self { method, url, headers, body: None, timeouts: self.timeouts }
     }
 }
 
 /// An upstream response with a streaming body.
-pub struct Answer {
+pub struct UpstreamResponse {
     pub status: StatusCode,
-    pub fields: HeaderMap,
-    pub body: AnswerBody,
+    pub headers: HeaderMap,
+    pub body: UpstreamBody,
     /// The final URL, after redirects.
     pub url: Url,
     pub via: Hop,
@@ -126,7 +126,7 @@ struct Inner {
     connector: Connector,
     pool: Arc<Pool>,
     host_limit: HostLimit,
-    records: Arc<Records>,
+    records: Arc<ServerRecords>,
     tokens: Tokens,
     limiter: Arc<Limiter>,
     /// Maximum read size: [`READ_MAX`], or less under a rate limit so that data arrives evenly.
@@ -135,12 +135,12 @@ struct Inner {
 }
 
 impl Upstreams {
-    pub fn new(config: &config::Upstream, own: Own, clock: Clock) -> Self {
+    pub fn new(config: &config::Upstream, own: ListenAddress, clock: Clock) -> Self {
         Self::with(config, own, HostResolver::new(clock.clone()), Tls::default(), clock)
     }
 
-    fn with(config: &config::Upstream, own: Own, resolver: HostResolver, tls: Tls, clock: Clock) -> Self {
-        let records = Arc::new(Records::new(clock.clone()));
+    fn with(config: &config::Upstream, own: ListenAddress, resolver: HostResolver, tls: Tls, clock: Clock) -> Self {
+        let records = Arc::new(ServerRecords::new(clock.clone()));
         Self(Arc::new(Inner {
             connector: Connector::new(config.clone(), own, resolver, tls, records.clone()),
             pool: Arc::new(Pool::new(clock.clone())),
@@ -162,7 +162,7 @@ impl Upstreams {
 
     /// Divides the upstream rate limit among `nodes` nodes, including this one. Returns whether this node is currently
     /// using its share, which is always false if there is no limit.
-    pub fn share(&self, nodes: usize) -> bool {
+    pub fn share_rate_limit(&self, nodes: usize) -> bool {
         self.0.limiter.share(nodes);
         self.0.limiter.is_in_use(tokio::time::Instant::now())
     }
@@ -191,18 +191,23 @@ impl Upstreams {
     ///
     /// # Errors
     /// Fails if no response headers are received, or with `Malformed` if the response does not match the request.
-    pub async fn send(&self, request: Request) -> Result<Answer, Fault> {
-        self.judge(request, None, false).await
+    pub async fn send(&self, request: Request) -> Result<UpstreamResponse, Fault> {
+        self.send_and_record(request, None, false).await
     }
 
     /// Sends one request and records the host's health. Timeouts and busy responses count only if `is_own` is set.
-    async fn judge(&self, request: Request, permit: Option<ConnectionPermit>, is_own: bool) -> Result<Answer, Fault> {
-        let (url, fields) = (request.url.clone(), request.fields.clone());
+    async fn send_and_record(
+        &self,
+        request: Request,
+        permit: Option<ConnectionPermit>,
+        is_own: bool,
+    ) -> Result<UpstreamResponse, Fault> {
+        let (url, headers) = (request.url.clone(), request.headers.clone());
         let sent = self.exchange(request, permit).await;
         match &sent {
-            Ok(answer) if is_own || !is_busy(answer.status) => self.remember_answer(&url, answer),
-            Err(fault) if is_own || !matches!(fault.cause, Cause::NoAnswer { .. }) => {
-                self.remember_failure(&url, fields, fault);
+            Ok(response) if is_own || !is_busy(response.status) => self.record_response(&url, response),
+            Err(fault) if is_own || !matches!(fault.cause, Cause::NoResponse { .. }) => {
+                self.record_failure(&url, headers, fault);
             }
             _ => {}
         }
@@ -213,7 +218,7 @@ impl Upstreams {
     ///
     /// # Errors
     /// The same as for [`Self::send`], and `RedirectLoop`.
-    pub async fn fetch(&self, request: Request) -> Result<Answer, Fault> {
+    pub async fn fetch(&self, request: Request) -> Result<UpstreamResponse, Fault> {
         self.fetch_known(request, false).await
     }
 
@@ -222,70 +227,72 @@ impl Upstreams {
     ///
     /// # Errors
     /// The same as for [`Self::fetch`].
-    pub async fn fetch_known(&self, mut request: Request, by_digest: bool) -> Result<Answer, Fault> {
-        let target = if by_digest { redirect::named } else { redirect::target };
-        if self.0.records.down(&(About::Host, host_of(&request.url))).is_some() {
-            request.patience.connect = request.patience.connect.min(DOWN_PATIENCE);
+    pub async fn fetch_known(&self, mut request: Request, by_digest: bool) -> Result<UpstreamResponse, Fault> {
+        let target = if by_digest { redirect::parse_location } else { redirect::target };
+        if self.0.records.down(&(RecordKind::Host, host_of(&request.url))).is_some() {
+            request.timeouts.connect = request.timeouts.connect.min(DOWN_TIMEOUT);
         }
         let mut seen = vec![request.url.clone()];
         let mut redirect = None;
         loop {
-            let answer = match (self.send_with_token(request.again()).await, redirect.take()) {
-                (Ok(answer), _) => answer,
+            let response = match (self.send_with_token(request.try_clone()).await, redirect.take()) {
+                (Ok(response), _) => response,
                 // Pass the redirect to the client, which may be allowed to reach the target or may trust its
                 // certificate.
-                (Err(fault), Some(redirect)) if is_for_the_client(&fault) => return Ok(redirect),
+                (Err(fault), Some(redirect)) if is_destination_refusal(&fault) => return Ok(redirect),
                 // The target of a redirect is not the client's fault.
-                (Err(fault), _) if seen.len() > 1 => return Err(Fault { whose: Whose::Upstream, ..fault }),
+                (Err(fault), _) if seen.len() > 1 => {
+                    return Err(Fault { error_source: ErrorSource::Upstream, ..fault });
+                }
                 (Err(fault), _) => return Err(fault),
             };
-            let location = answer.fields.get(LOCATION).filter(|_| redirect::is_redirect(answer.status));
+            let location = response.headers.get(LOCATION).filter(|_| redirect::is_redirect(response.status));
             let host: Arc<str> = request.url.host().into();
             // A redirect that the node does not follow is passed through unchanged.
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
-                return Ok(answer);
+                return Ok(response);
             };
             if seen.contains(&target) || seen.len() > redirect::REDIRECTS_MAX {
                 return Err(Fault::new(Cause::RedirectLoop { host }));
             }
             if !same_server(&request.url, &target) {
-                fields::keep_only_safe(&mut request.fields);
+                headers::keep_only_safe(&mut request.headers);
             }
-            redirect = redirect::read(answer).await;
+            redirect = redirect::read(response).await;
             seen.push(target.clone());
             request.url = target;
         }
     }
 
     /// Sends one of the node's own requests as soon as the host's connection limit allows.
-    async fn send_in_turn(&self, request: Request) -> Result<Answer, Fault> {
+    async fn send_with_permit(&self, request: Request) -> Result<UpstreamResponse, Fault> {
         let purpose = Purpose::of(&request.method, &request.url);
         // A parent proxy limits the connections to itself, regardless of the destination.
         let host = self.parent_of(&request.url).unwrap_or_else(|| host_of(&request.url));
-        let permit = self.0.host_limit.enter(host, purpose, request.patience.connect).await?;
-        self.judge(request, Some(permit), true).await
+        let permit = self.0.host_limit.acquire(host, purpose, request.timeouts.connect).await?;
+        self.send_and_record(request, Some(permit), true).await
     }
 
     /// Opens a stream for a CONNECT request, directly or through the parent proxy, which receives the loop detection
     /// headers from `hops`.
     ///
     /// # Errors
-    /// Fails if no connection is established within `patience`.
+    /// Fails if no connection is established within `timeout`.
     pub async fn tunnel(
         &self,
         host: &str,
         port: u16,
         hops: &HeaderMap,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Stream, Hop), Fault> {
-        let reach = || self.0.connector.reach(host, port, Some(hops), Deadline::after(patience)).boxed();
-        self.when_accepted(host, patience, reach, |_| false).await
+        let reach = || self.0.connector.reach(host, port, Some(hops), Deadline::after(timeout)).boxed();
+        self.retry_until_accepted(host, timeout, reach, |_| false).await
     }
 }
 
 /// Returns whether the fault is specific to this node's destination rules or TLS, so that the client might still
 /// succeed.
-fn is_for_the_client(fault: &Fault) -> bool {
+fn is_destination_refusal(fault: &Fault) -> bool {
     matches!(fault.cause, Cause::DestinationForbidden { .. } | Cause::Tls { .. })
 }
 

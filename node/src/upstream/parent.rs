@@ -45,7 +45,7 @@ pub(super) fn name(parent: &ParentProxy) -> String {
 }
 
 /// Rewrites a connection fault to name the proxy, whose bare address would mean nothing to the client.
-pub(super) fn unreached(name: &str, fault: Fault) -> Fault {
+pub(super) fn unreachable_fault(name: &str, fault: Fault) -> Fault {
     let cause = match fault.cause {
         Cause::Refused { .. } => Cause::Refused { address: name.into() },
         Cause::NoConnection { detail, .. } => Cause::NoConnection { address: name.into(), detail },
@@ -60,43 +60,45 @@ impl Upstreams {
     ///
     /// # Errors
     /// Fails if the proxy is unreachable or rejects the node.
-    pub async fn ask_parent(&self, parent: &ParentProxy, patience: Duration) -> Result<(), Fault> {
+    pub async fn probe_parent(&self, parent: &ParentProxy, timeout: Duration) -> Result<(), Fault> {
         // Request the proxy's own name, which it can resolve even if other DNS lookups fail.
-        self.ask_parent_about(parent, &authority(&parent.host, parent.port), patience).await
+        self.probe_parent_for(parent, &authority(&parent.host, parent.port), timeout).await
     }
 
-    /// Like `ask_parent`, but requests `server`, since the proxy may allow only certain destinations.
-    pub(super) async fn ask_parent_about(
+    /// Like `probe_parent`, but requests `server`, since the proxy may allow only certain destinations.
+    pub(super) async fn probe_parent_for(
         &self,
         parent: &ParentProxy,
         server: &str,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<(), Fault> {
-        let mut stream = self.0.connector.dial_parent(parent, Deadline::after(patience)).await?;
+        let mut stream = self.0.connector.dial_parent(parent, Deadline::after(time_limit)).await?;
         let mut head = vec![0; HEAD_MAX];
         let asking = async {
-            stream.write_all(question(parent, server).as_bytes()).await?;
+            stream.write_all(probe_request(parent, server).as_bytes()).await?;
             stream.read(&mut head).await
         };
-        let read = match timeout(patience, asking).await {
+        let read = match timeout(time_limit, asking).await {
             Ok(read) => read.unwrap_or(0),
-            Err(_) => return Err(fault(parent, format!("the proxy did not respond within {} s", patience.as_secs()))),
+            Err(_) => {
+                return Err(fault(parent, format!("the proxy did not respond within {} s", time_limit.as_secs())));
+            }
         };
-        judge(parent, &head[..read])
+        check_probe_response(parent, &head[..read])
     }
 
     /// Connects to the central proxy on behalf of a client. Messages refer to the proxy as `name`.
     ///
     /// # Errors
-    /// Fails if no connection is established within `patience`.
-    pub async fn dial_central(&self, proxy: &HostPort, name: &str, patience: Duration) -> Result<TcpStream, Fault> {
-        let dialled = self.0.connector.dial_proxy(&proxy.host, proxy.port, Deadline::after(patience)).await;
-        dialled.map_err(|fault| unreached(name, fault))
+    /// Fails if no connection is established within `timeout`.
+    pub async fn dial_central(&self, proxy: &HostPort, name: &str, timeout: Duration) -> Result<TcpStream, Fault> {
+        let dialled = self.0.connector.dial_proxy(&proxy.host, proxy.port, Deadline::after(timeout)).await;
+        dialled.map_err(|fault| unreachable_fault(name, fault))
     }
 }
 
 /// Builds a probe request that the proxy can handle without contacting any server.
-fn question(parent: &ParentProxy, server: &str) -> String {
+fn probe_request(parent: &ParentProxy, server: &str) -> String {
     let credentials = credentials_line(parent);
     format!(
         "HEAD http://{server}/ HTTP/1.1\r\nHost: {server}\r\n{credentials}\
@@ -105,14 +107,14 @@ fn question(parent: &ParentProxy, server: &str) -> String {
 }
 
 /// Interprets the response to the probe, and fails with the reason if the proxy rejects this node.
-fn judge(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
+fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
     let why = match status_of(head) {
         Some(403) => {
             let detail = "its access rules deny this machine or allow only some servers (403). In squid.conf, the line that \
              allows this machine must come before `http_access deny all`";
             return Err(forbidden(parent, detail.into()));
         }
-        Some(407) => lacks(parent, challenges(head)),
+        Some(407) => explain_407(parent, challenges(head)),
         Some(_) => return Ok(()),
         None if head.is_empty() => "the proxy closed the connection without a response".into(),
         None => "the service on that port is not an HTTP proxy".into(),
@@ -121,7 +123,7 @@ fn judge(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
 }
 
 /// Requests a tunnel on a new connection to the parent proxy. The caller must apply a timeout. `Via` and `CDN-Loop` are
-/// forwarded from `fields`, because tunnels can form loops too.
+/// forwarded from `headers`, because tunnels can form loops too.
 ///
 /// # Errors
 /// Fails with `Parent` if the proxy refuses, or with `Truncated` if it closes the connection.
@@ -130,14 +132,14 @@ pub(super) async fn open_tunnel<S>(
     stream: &mut S,
     host: &str,
     port: u16,
-    fields: &HeaderMap,
+    headers: &HeaderMap,
 ) -> Result<(), Fault>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let target = authority(host, port);
     let credentials = credentials_line(parent);
-    let hops: String = ["Via", "CDN-Loop"].into_iter().map(|name| lines(fields, name)).collect();
+    let hops: String = ["Via", "CDN-Loop"].into_iter().map(|name| lines(headers, name)).collect();
     let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{hops}{credentials}\r\n");
     let broken = |error: std::io::Error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
@@ -150,7 +152,7 @@ where
     let head = read_head(stream).await.map_err(broken)?;
     match status_of(&head) {
         Some(200..=299) => Ok(()),
-        Some(407) => Err(fault(parent, format!("CONNECT {target}: {}", lacks(parent, challenges(&head))))),
+        Some(407) => Err(fault(parent, format!("CONNECT {target}: {}", explain_407(parent, challenges(&head))))),
         Some(508) => Err(fault(parent, format!("CONNECT {target}: proxy loop detected (508)"))),
         Some(403) => {
             let permit = "ask the proxy's administrator to allow this request from this machine";
@@ -162,7 +164,7 @@ where
 }
 
 /// Explains a 407 response by comparing the proxy's `Proxy-Authenticate` challenges with the configured credentials.
-pub(super) fn lacks<'a>(parent: &ParentProxy, challenges: impl IntoIterator<Item = &'a [u8]>) -> String {
+pub(super) fn explain_407<'a>(parent: &ParentProxy, challenges: impl IntoIterator<Item = &'a [u8]>) -> String {
     let schemes = challenges.into_iter().flat_map(|challenge| challenge.split(|byte| *byte == b' ').next());
     let schemes: Vec<String> = schemes.map(|scheme| String::from_utf8_lossy(scheme).into_owned()).collect();
     let takes_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.eq_ignore_ascii_case("basic"));
@@ -190,7 +192,7 @@ fn challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Creates the fault for a configured proxy address that belongs to this node.
-pub(super) fn itself(host: &str, port: u16) -> Fault {
+pub(super) fn loop_fault(host: &str, port: u16) -> Fault {
     let detail =
         "the address belongs to this node itself. Specify a proxy that has internet access, or remove the setting"
             .into();
@@ -198,8 +200,8 @@ pub(super) fn itself(host: &str, port: u16) -> Fault {
 }
 
 /// Formats all values of a header as HTTP header lines.
-fn lines(fields: &HeaderMap, name: &str) -> String {
-    let values = fields.get_all(name).iter().filter_map(|value| value.to_str().ok());
+fn lines(headers: &HeaderMap, name: &str) -> String {
+    let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.map(|value| format!("{name}: {value}\r\n")).collect()
 }
 
@@ -279,7 +281,7 @@ mod tests {
         let (none, some) = (parent(None), parent(Some("u:p")));
         let said = |parent, challenges: &str| {
             let head = format!("HTTP/1.1 407 Who\r\n{challenges}\r\n");
-            judge(parent, head.as_bytes()).unwrap_err().to_string()
+            check_probe_response(parent, head.as_bytes()).unwrap_err().to_string()
         };
         let (basic, others) = (
             "proxy-authenticate: Basic realm=\"a b\"\r\n",
@@ -289,14 +291,14 @@ mod tests {
         assert!(said(&some, basic).contains("rejected the user"));
         assert!(said(&some, &[others, basic].concat()).contains("rejected the user"));
         assert!(said(&some, others).contains("Negotiate or NTLM authentication (407), but nodes support only Basic"));
-        assert_eq!(judge(&none, b"HTTP/1.1 504 Gateway Timeout\r\n\r\n"), Ok(()));
-        assert!(question(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
+        assert_eq!(check_probe_response(&none, b"HTTP/1.1 504 Gateway Timeout\r\n\r\n"), Ok(()));
+        assert!(probe_request(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
     }
 
-    async fn tunnel_answered(answer: &'static [u8]) -> (Result<(), Fault>, Vec<u8>) {
+    async fn tunnel_answered(response: &'static [u8]) -> (Result<(), Fault>, Vec<u8>) {
         let (mut near, mut far) = tokio::io::duplex(32 * 1024);
         let parent = parent(Some("u:p"));
-        far.write_all(answer).await.unwrap();
+        far.write_all(response).await.unwrap();
         let mut hops = HeaderMap::new();
         for (name, value) in [("via", "1.1 a"), ("cdn-loop", "b"), ("cookie", "secret"), ("via", "1.1 c")] {
             hops.append(name, value.parse().unwrap());
@@ -315,7 +317,7 @@ mod tests {
         let expected = "CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\nVia: 1.1 a\r\nVia: 1.1 c\r\nCDN-Loop: b\r\n\
              Proxy-Authorization: Basic dTpw\r\n\r\n";
         assert_eq!(String::from_utf8(asked).unwrap(), expected);
-        for (answer, word) in [
+        for (response, word) in [
             (&b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n"[..], "rejected the user"),
             (b"HTTP/1.1 403 Forbidden\r\n\r\n", "rules"),
             (b"HTTP/1.0 503 No\r\n\r\n", "503"),
@@ -323,7 +325,7 @@ mod tests {
             (b"HTTP/1.1 2000 OK\r\n\r\n", "not valid HTTP"),
             (b"SSH-2.0-x\r\n\r\n", "not valid HTTP"),
         ] {
-            let fault = tunnel_answered(answer).await.0.unwrap_err();
+            let fault = tunnel_answered(response).await.0.unwrap_err();
             assert!(fault.to_string().contains(word), "{fault}");
             assert_eq!(fault.label(), "parent-proxy");
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 
-use super::OutBody;
+use super::RequestBody;
 use super::connect::Hop;
 use super::host_limit::{CONNECTIONS_MAX, ConnectionPermit};
 use super::stream::ReadBytes;
@@ -26,7 +26,7 @@ pub(super) type Route = String;
 
 /// One HTTP/1.1 connection.
 pub(super) struct HttpConnection {
-    pub(super) sender: SendRequest<OutBody>,
+    pub(super) sender: SendRequest<RequestBody>,
     /// The hyper future that performs the I/O, or `None` once the connection has ended.
     driver: Option<Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>>,
     /// Counts the bytes received on this connection.
@@ -38,7 +38,7 @@ pub(super) struct HttpConnection {
 
 impl HttpConnection {
     pub(super) fn new(
-        sender: SendRequest<OutBody>,
+        sender: SendRequest<RequestBody>,
         driver: impl Future<Output = hyper::Result<()>> + Send + 'static,
         received: ReadBytes,
         hop: Hop,
@@ -46,7 +46,7 @@ impl HttpConnection {
         Self { sender, driver: Some(Box::pin(driver)), received, hop, permit: None }
     }
 
-    /// Performs pending I/O. Returns `Ready` when the connection has ended.
+    /// Performs pending I/O. Returns `ReadyBytes` when the connection has ended.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(driver) = &mut self.driver else { return Poll::Ready(()) };
         // Errors are reported through the response future or the body.
@@ -76,11 +76,11 @@ impl HttpConnection {
 /// The idle connections. Idle time is measured with the node's clock, so that connections also expire while the machine
 /// is suspended.
 pub(super) struct Pool {
-    idle: Mutex<Vec<Idle>>,
+    idle: Mutex<Vec<IdleConnection>>,
     clock: Clock,
 }
 
-struct Idle {
+struct IdleConnection {
     route: Route,
     connection: HttpConnection,
     since: Timestamp,
@@ -114,7 +114,7 @@ impl Pool {
         self.sweep();
         let mut all = self.idle.lock();
         if all.len() < IDLE_MAX && all.iter().filter(|idle| idle.route == *route).count() < IDLE_PER_ROUTE_MAX {
-            all.push(Idle { route: route.clone(), connection, since: self.clock.now() });
+            all.push(IdleConnection { route: route.clone(), connection, since: self.clock.now() });
         }
     }
 

@@ -14,13 +14,13 @@ use crate::os::clock::{Clock, Timestamp};
 const RECORDS_MAX: usize = 2048;
 
 /// Lifetime of a record, unless the server specifies one.
-pub(super) const USUAL: Duration = Duration::from_secs(600);
+pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(600);
 
 /// The key of a record: the kind of subject, and its name as shown in messages.
-pub(super) type Name = (About, String);
+pub(super) type RecordKey = (RecordKind, String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum About {
+pub(super) enum RecordKind {
     /// The reachability of a server (`host:port`) or the parent proxy.
     Host,
     /// An unresponsive address of a host. Other addresses are tried first.
@@ -39,7 +39,7 @@ pub(super) enum About {
 #[derive(Debug, Clone)]
 pub(super) enum ServerState {
     /// The server responded recently, so it does not need to be probed.
-    Answers,
+    Responding,
     /// The server accepts connections, but a request for this URL timed out. Possibly only that URL is slow.
     Silent(Url),
     Fault(Fault),
@@ -52,43 +52,43 @@ pub(super) struct ServerRecord {
     pub(super) until: Timestamp,
 }
 
-/// The table of server records. Expired records are ignored, except by [`Records::was_down`].
-pub(super) struct Records {
-    table: Mutex<HashMap<Name, ServerRecord>>,
+/// The table of server records. Expired records are ignored, except by [`ServerRecords::was_down`].
+pub(super) struct ServerRecords {
+    table: Mutex<HashMap<RecordKey, ServerRecord>>,
     clock: Clock,
 }
 
-impl Records {
+impl ServerRecords {
     pub(super) fn new(clock: Clock) -> Self {
         Self { table: Mutex::default(), clock }
     }
 
-    pub(super) fn get(&self, name: &Name) -> Option<ServerRecord> {
+    pub(super) fn get(&self, name: &RecordKey) -> Option<ServerRecord> {
         self.table.lock().get(name).filter(|record| self.clock.now() < record.until).cloned()
     }
 
     /// Returns the recorded fault, unless the record has expired.
-    pub(super) fn fault(&self, name: &Name) -> Option<Fault> {
+    pub(super) fn fault(&self, name: &RecordKey) -> Option<Fault> {
         match self.get(name)?.reason {
             ServerState::Fault(fault) => Some(fault),
             _ => None,
         }
     }
 
-    pub(super) fn insert(&self, name: Name, reason: ServerState, time: Duration) {
+    pub(super) fn insert(&self, name: RecordKey, reason: ServerState, time: Duration) {
         insert(&mut self.table.lock(), name, reason, self.clock.now(), time);
     }
 
-    pub(super) fn remove(&self, name: &Name) {
+    pub(super) fn remove(&self, name: &RecordKey) {
         self.table.lock().remove(name);
     }
 
     /// Returns the fault if the host is down. Each call extends the record's lifetime, which keeps the probes running.
-    pub(super) fn down(&self, host: &Name) -> Option<Fault> {
+    pub(super) fn down(&self, host: &RecordKey) -> Option<Fault> {
         let now = self.clock.now();
         match self.table.lock().get_mut(host)? {
             ServerRecord { reason: ServerState::Fault(fault), until, .. } if now < *until => {
-                *until = now + USUAL;
+                *until = now + DEFAULT_TTL;
                 Some(fault.clone())
             }
             _ => None,
@@ -96,20 +96,20 @@ impl Records {
     }
 
     /// Returns whether the host has been down continuously since `since`.
-    pub(super) fn is_down_since(&self, host: &Name, since: Timestamp) -> bool {
+    pub(super) fn is_down_since(&self, host: &RecordKey, since: Timestamp) -> bool {
         self.get(host).is_some_and(|record| record.since == since && matches!(record.reason, ServerState::Fault(_)))
     }
 
     /// Returns whether the last record for the host is a failure, even if it has expired.
-    pub(super) fn was_down(&self, host: &Name) -> bool {
+    pub(super) fn was_down(&self, host: &RecordKey) -> bool {
         matches!(self.table.lock().get(host), Some(ServerRecord { reason: ServerState::Fault(_), .. }))
     }
 
     /// Records that a request for `url` failed. Returns the current time if this failure marks the host as down. A
     /// response timeout does so only after two different URLs have timed out with no response in between.
-    pub(super) fn failed(&self, host: &Name, fault: &Fault, url: &Url) -> Option<Timestamp> {
+    pub(super) fn failed(&self, host: &RecordKey, fault: &Fault, url: &Url) -> Option<Timestamp> {
         let now = self.clock.now();
-        let is_silent = matches!(fault.cause, Cause::NoAnswer { .. });
+        let is_silent = matches!(fault.cause, Cause::NoResponse { .. });
         let mut table = self.table.lock();
         let known = table.get_mut(host).filter(|record| now < record.until).map(|record| &mut record.reason);
         let (reason, since) = match known {
@@ -118,17 +118,17 @@ impl Records {
                 return None;
             }
             Some(ServerState::Silent(other)) if is_silent && other == url => return None,
-            Some(ServerState::Answers) | None if is_silent => (ServerState::Silent(url.clone()), None),
+            Some(ServerState::Responding) | None if is_silent => (ServerState::Silent(url.clone()), None),
             _ => (ServerState::Fault(fault.clone()), Some(now)),
         };
-        insert(&mut table, host.clone(), reason, now, USUAL);
+        insert(&mut table, host.clone(), reason, now, DEFAULT_TTL);
         since
     }
 
     /// Lists all unexpired faults, sorted by name.
     pub(super) fn faults(&self) -> Vec<(String, Fault)> {
         let now = self.clock.now();
-        let line = |(name, record): (&Name, &ServerRecord)| match &record.reason {
+        let line = |(name, record): (&RecordKey, &ServerRecord)| match &record.reason {
             ServerState::Fault(fault) if now < record.until => Some((name.1.clone(), fault.clone())),
             _ => None,
         };
@@ -138,7 +138,13 @@ impl Records {
     }
 }
 
-fn insert(table: &mut HashMap<Name, ServerRecord>, name: Name, reason: ServerState, now: Timestamp, time: Duration) {
+fn insert(
+    table: &mut HashMap<RecordKey, ServerRecord>,
+    name: RecordKey,
+    reason: ServerState,
+    now: Timestamp,
+    time: Duration,
+) {
     if table.len() >= RECORDS_MAX && !table.contains_key(&name) {
         let first = table.iter().min_by_key(|(_, record)| record.until).map(|(name, _)| name.clone());
         first.and_then(|name| table.remove(&name));
@@ -150,8 +156,8 @@ fn insert(table: &mut HashMap<Name, ServerRecord>, name: Name, reason: ServerSta
 mod tests {
     use super::*;
 
-    fn host(name: &str) -> Name {
-        (About::Host, name.into())
+    fn host(name: &str) -> RecordKey {
+        (RecordKind::Host, name.into())
     }
 
     fn url(path: &str) -> Url {
@@ -163,33 +169,33 @@ mod tests {
     }
 
     /// Returns an empty table and its manual clock.
-    fn records() -> (Records, Clock) {
+    fn records() -> (ServerRecords, Clock) {
         let clock = Clock::manual(Timestamp(0));
-        (Records::new(clock.clone()), clock)
+        (ServerRecords::new(clock.clone()), clock)
     }
 
     #[test]
     fn record_affects_only_its_subject_until_expired_or_removed() {
         let (records, clock) = records();
         for name in ["a:80", "b:80"] {
-            records.insert((About::Content, name.into()), ServerState::Fault(refused()), USUAL);
+            records.insert((RecordKind::Content, name.into()), ServerState::Fault(refused()), DEFAULT_TTL);
         }
-        records.remove(&(About::Content, "b:80".into()));
+        records.remove(&(RecordKind::Content, "b:80".into()));
         assert!(records.down(&host("a:80")).is_none());
-        clock.advance(USUAL - Duration::from_secs(1));
+        clock.advance(DEFAULT_TTL - Duration::from_secs(1));
         assert_eq!(records.faults(), [("a:80".to_owned(), refused())]);
         clock.advance(Duration::from_secs(1));
-        assert!(records.faults().is_empty() && records.get(&(About::Content, "a:80".into())).is_none());
+        assert!(records.faults().is_empty() && records.get(&(RecordKind::Content, "a:80".into())).is_none());
     }
 
     #[test]
     fn timeouts_on_one_path_do_not_mark_host_down() {
         let (records, a) = (records().0, host("a:80"));
-        let silent = Fault::new(Cause::NoAnswer { host: "a".into(), waited_ms: 30_000 });
+        let silent = Fault::new(Cause::NoResponse { host: "a".into(), waited_ms: 30_000 });
         let is_down = |path: &str| records.failed(&a, &silent, &url(path)).is_some();
         assert!(!is_down("/x") && !is_down("/x"), "however often");
         assert!(records.down(&a).is_none() && records.faults().is_empty());
-        records.insert(a.clone(), ServerState::Answers, USUAL);
+        records.insert(a.clone(), ServerState::Responding, DEFAULT_TTL);
         assert!(!is_down("/y"), "it has answered in between");
         assert!(is_down("/x"));
         assert_eq!(records.down(&a), Some(silent.clone()));
@@ -201,13 +207,13 @@ mod tests {
         let (a, b) = (host("a:80"), host("b:80"));
         let since = records.failed(&a, &refused(), &url("/")).unwrap();
         assert!(records.failed(&b, &refused(), &url("/")).is_some());
-        clock.advance(USUAL / 2);
+        clock.advance(DEFAULT_TTL / 2);
         assert!(records.failed(&b, &refused(), &url("/")).is_none(), "that is known");
         assert!(records.down(&a).is_some());
-        clock.advance(USUAL / 2);
+        clock.advance(DEFAULT_TTL / 2);
         assert_eq!((records.is_down_since(&a, since), records.is_down_since(&b, since)), (true, false));
         assert!(records.down(&b).is_none() && records.was_down(&b));
-        records.insert(a.clone(), ServerState::Answers, USUAL);
+        records.insert(a.clone(), ServerState::Responding, DEFAULT_TTL);
         assert!(records.down(&a).is_none() && !records.is_down_since(&a, since) && !records.was_down(&a));
     }
 

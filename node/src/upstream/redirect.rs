@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use super::Answer;
+use super::UpstreamResponse;
 use crate::content::Url;
 
 /// Maximum number of redirects followed in one fetch.
@@ -24,21 +24,21 @@ pub fn same_server(a: &Url, b: &Url) -> bool {
 
 /// Buffers a redirect's body so that its connection can be reused. Returns the response for possible forwarding, or
 /// `None` if the body is too long, of unknown length or unreadable.
-pub(super) async fn read(mut answer: Answer) -> Option<Answer> {
-    answer.body.length().filter(|length| *length <= BODY_MAX)?;
-    answer.body.read_ahead().await.ok()?;
-    Some(answer)
+pub(super) async fn read(mut response: UpstreamResponse) -> Option<UpstreamResponse> {
+    response.body.length().filter(|length| *length <= BODY_MAX)?;
+    response.body.read_ahead().await.ok()?;
+    Some(response)
 }
 
 /// Returns the redirect target if it is safe to follow. Downgrades from HTTPS to HTTP and other URL schemes are left to
 /// the client.
 pub(super) fn target(asked: &Url, location: &[u8]) -> Option<Url> {
-    named(asked, location).filter(|target| target.is_https() || !asked.is_https())
+    parse_location(asked, location).filter(|target| target.is_https() || !asked.is_https())
 }
 
 /// Resolves a `Location` header. Like curl, it ignores an empty value and percent-encodes spaces, control characters
 /// and non-ASCII bytes.
-pub(super) fn named(asked: &Url, location: &[u8]) -> Option<Url> {
+pub(super) fn parse_location(asked: &Url, location: &[u8]) -> Option<Url> {
     if location.trim_ascii().is_empty() {
         return None;
     }
@@ -72,8 +72,8 @@ pub fn resolve(base: &Url, reference: &str) -> Option<Url> {
         "" => base.path().to_owned(),
         absolute if absolute.starts_with('/') => without_dot_segments(absolute),
         relative => {
-            let folder = base.path().rsplit_once('/').map_or("", |(folder, _)| folder);
-            without_dot_segments(&format!("{folder}/{relative}"))
+            let dir = base.path().rsplit_once('/').map_or("", |(dir, _)| dir);
+            without_dot_segments(&format!("{dir}/{relative}"))
         }
     };
     let query = query.map(|query| format!("?{query}")).unwrap_or_default();

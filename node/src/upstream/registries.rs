@@ -19,10 +19,10 @@ use quick_cache::sync::Cache;
 use serde::Deserialize;
 
 use super::health::{host_of, retry_after};
-use super::records::{About, Name, ServerState};
-use super::{Answer, Patience, Request, Upstreams, redirect};
+use super::records::{RecordKey, RecordKind, ServerState};
+use super::{Request, Timeouts, UpstreamResponse, Upstreams, redirect};
 use crate::content::{KeyHash, Url};
-use crate::family::{InRegistry, Kind};
+use crate::family::{Kind, RegistryPath};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
@@ -38,7 +38,7 @@ const TOKEN_BYTES_MIN: u64 = 4096;
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum size of a token response, in bytes.
-const ANSWER_MAX: usize = 256 * 1024;
+const RESPONSE_MAX: usize = 256 * 1024;
 
 /// Lifetime of a token whose response has no `expires_in`.
 const LIFETIME: Duration = Duration::from_secs(60);
@@ -97,7 +97,7 @@ struct TokenServer {
 
 /// The JSON response of a token server.
 #[derive(Deserialize)]
-struct Given {
+struct TokenResponse {
     token: Option<String>,
     access_token: Option<String>,
     expires_in: Option<u64>,
@@ -122,82 +122,87 @@ impl Tokens {
 impl Upstreams {
     /// Sends one of the node's own requests, adding an anonymous token if a registry requires one. A returned 401 means
     /// that the content requires an account.
-    pub(super) async fn send_with_token(&self, mut request: Request) -> Result<Answer, Fault> {
-        let Some(content) = InRegistry::at(request.url.path()).filter(|_| !request.fields.contains_key(AUTHORIZATION))
+    pub(super) async fn send_with_token(&self, mut request: Request) -> Result<UpstreamResponse, Fault> {
+        let Some(content) =
+            RegistryPath::parse(request.url.path()).filter(|_| !request.headers.contains_key(AUTHORIZATION))
         else {
-            return self.send_in_turn(request).await;
+            return self.send_with_permit(request).await;
         };
         let scope = Scope { registry: host_of(&request.url), repository: content.repository.to_owned() };
-        if content.kind == Kind::Manifest && request.fields.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
-            request.fields.insert(ACCEPT, HeaderValue::from_static(MANIFESTS));
+        if content.kind == Kind::Manifest && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
+            request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFESTS));
         }
         let tokens = &self.0.tokens;
         let known = tokens.servers.get(&scope.registry);
         let token = match &known {
-            Some(server) => self.token(&scope, server, request.patience).await?,
+            Some(server) => self.token(&scope, server, request.timeouts).await?,
             None => None,
         };
-        let answer = self.ask_registry(request.again(), token.as_deref()).await?;
-        let server = (answer.status == StatusCode::UNAUTHORIZED).then(|| token_server(&answer)).flatten();
+        let response = self.send_to_registry(request.try_clone(), token.as_deref()).await?;
+        let server = (response.status == StatusCode::UNAUTHORIZED).then(|| token_server(&response)).flatten();
         let Some(server) = server.filter(|server| token.is_some() || Some(server) != known.as_deref()) else {
-            return Ok(answer);
+            return Ok(response);
         };
         if let Some(token) = token {
             tokens.tokens.remove_if(&scope, |other| Arc::ptr_eq(other, &token));
         }
         let server = Arc::new(server);
         tokens.servers.insert(scope.registry.clone(), server.clone());
-        match self.token(&scope, &server, request.patience).await? {
+        match self.token(&scope, &server, request.timeouts).await? {
             Some(token) => {
                 // Drain the 401 response so that its connection can be reused.
-                drop(redirect::read(answer).await);
-                self.ask_registry(request, Some(&token)).await
+                drop(redirect::read(response).await);
+                self.send_to_registry(request, Some(&token)).await
             }
-            None => Ok(answer),
+            None => Ok(response),
         }
     }
 
-    async fn ask_registry(&self, mut request: Request, token: Option<&RegistryToken>) -> Result<Answer, Fault> {
+    async fn send_to_registry(
+        &self,
+        mut request: Request,
+        token: Option<&RegistryToken>,
+    ) -> Result<UpstreamResponse, Fault> {
         let url = request.url.clone();
-        let is_counted = InRegistry::at(url.path()).is_some_and(|content| content.kind == Kind::Manifest);
+        let is_counted = RegistryPath::parse(url.path()).is_some_and(|content| content.kind == Kind::Manifest);
         if let Some(fault) = self.0.records.fault(&limit_of(&url)).filter(|_| is_counted) {
             return Err(fault);
         }
-        request.fields.extend(token.map(|token| (AUTHORIZATION, token.bearer.clone())));
-        let named_time = |answer: &Answer| retry_after(&answer.fields, self.0.clock.now(), LIMITED_MAX);
-        let is_limited = |answer: &Answer| answer.status == StatusCode::TOO_MANY_REQUESTS;
-        let mut answer = self.send_in_turn(request.again()).await?;
-        if is_limited(&answer) && named_time(&answer).is_none_or(|time| time <= RETRY_DELAY) {
+        request.headers.extend(token.map(|token| (AUTHORIZATION, token.bearer.clone())));
+        let named_time = |response: &UpstreamResponse| retry_after(&response.headers, self.0.clock.now(), LIMITED_MAX);
+        let is_limited = |response: &UpstreamResponse| response.status == StatusCode::TOO_MANY_REQUESTS;
+        let mut response = self.send_with_permit(request.try_clone()).await?;
+        if is_limited(&response) && named_time(&response).is_none_or(|time| time <= RETRY_DELAY) {
             // Release the connection during the delay.
-            drop(answer);
+            drop(response);
             tokio::time::sleep(RETRY_DELAY).await;
-            answer = self.send_in_turn(request).await?;
+            response = self.send_with_permit(request).await?;
         }
         if !is_counted {
-            return Ok(answer);
+            return Ok(response);
         }
-        if !is_limited(&answer) {
+        if !is_limited(&response) {
             self.0.tokens.backoffs.remove(&host_of(&url));
-            return Ok(answer);
+            return Ok(response);
         }
         // Concurrent requests that are refused together start only one pause.
-        let backoff = || self.left_alone(&url).is_zero().then(|| self.0.tokens.next_backoff(host_of(&url)));
-        if let Some(time) = named_time(&answer).or_else(backoff) {
+        let backoff = || self.remaining_backoff(&url).is_zero().then(|| self.0.tokens.next_backoff(host_of(&url)));
+        if let Some(time) = named_time(&response).or_else(backoff) {
             let (registry, seconds) = (url.host(), time.as_secs());
             tracing::warn!(registry, seconds, "the registry is rate-limiting this site's image requests");
-            self.leave_alone(&url, time);
+            self.back_off(&url, time);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns how much longer manifest requests to this URL's registry are paused.
-    pub fn left_alone(&self, url: &Url) -> Duration {
+    pub fn remaining_backoff(&self, url: &Url) -> Duration {
         let record = self.0.records.get(&limit_of(url));
         record.map_or(Duration::ZERO, |record| record.until.since(self.0.clock.now()))
     }
 
     /// Pauses manifest requests to this URL's registry for `time`.
-    pub fn leave_alone(&self, url: &Url, time: Duration) {
+    pub fn back_off(&self, url: &Url, time: Duration) {
         let fault = Fault::status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new());
         self.0.records.insert(limit_of(url), ServerState::Fault(fault), time.min(LIMITED_MAX));
     }
@@ -208,19 +213,19 @@ impl Upstreams {
         &self,
         scope: &Scope,
         server: &TokenServer,
-        patience: Patience,
+        timeout: Timeouts,
     ) -> Result<Option<Arc<RegistryToken>>, Fault> {
         let (tokens, now) = (&self.0.tokens.tokens, self.0.clock.now());
         tokens.remove_if(scope, |token| token.expires <= now);
         let ask = async {
-            let fields = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
+            let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
             let url = server.url_for(&scope.repository);
-            let request = Request { method: Method::GET, url, fields, body: None, patience };
-            let answer = self.fetch_boxed(request).await.map_err(Some)?;
-            match answer.status.as_u16() {
-                200 => read(answer, now).await.map(Arc::new).map_err(Some),
+            let request = Request { method: Method::GET, url, headers, body: None, timeouts: timeout };
+            let response = self.fetch_boxed(request).await.map_err(Some)?;
+            match response.status.as_u16() {
+                200 => read(response, now).await.map(Arc::new).map_err(Some),
                 400..=404 => Err(None),
-                _ => Err(Some(Fault::status(answer.url.host(), answer.status, &answer.fields))),
+                _ => Err(Some(Fault::status(response.url.host(), response.status, &response.headers))),
             }
         };
         let token = tokio::time::timeout(TOKEN_TIMEOUT, tokens.get_or_insert_async(scope, ask)).await;
@@ -232,7 +237,7 @@ impl Upstreams {
     }
 
     /// Boxes the future to allow recursion, because [`Self::fetch`] can itself request tokens.
-    fn fetch_boxed(&self, request: Request) -> BoxFuture<'_, Result<Answer, Fault>> {
+    fn fetch_boxed(&self, request: Request) -> BoxFuture<'_, Result<UpstreamResponse, Fault>> {
         Box::pin(self.fetch(request))
     }
 }
@@ -242,18 +247,18 @@ pub fn registry(url: &Url) -> KeyHash {
     KeyHash::of(host_of(url).as_bytes())
 }
 
-fn limit_of(url: &Url) -> Name {
-    (About::Registry, host_of(url))
+fn limit_of(url: &Url) -> RecordKey {
+    (RecordKind::Registry, host_of(url))
 }
 
-async fn read(mut answer: Answer, now: Timestamp) -> Result<RegistryToken, Fault> {
-    let (text, end) = answer.body.read(ANSWER_MAX).await;
+async fn read(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {
+    let (text, end) = response.body.read(RESPONSE_MAX).await;
     end?;
-    token(&text, now).ok_or_else(|| Fault::malformed(answer.url.host(), "a token response without a token"))
+    token(&text, now).ok_or_else(|| Fault::malformed(response.url.host(), "a token response without a token"))
 }
 
 fn token(text: &[u8], now: Timestamp) -> Option<RegistryToken> {
-    let given: Given = serde_json::from_slice(text).ok()?;
+    let given: TokenResponse = serde_json::from_slice(text).ok()?;
     let token = given.token.or(given.access_token).filter(|token| !token.is_empty())?;
     let mut bearer = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
     bearer.set_sensitive(true);
@@ -261,14 +266,14 @@ fn token(text: &[u8], now: Timestamp) -> Option<RegistryToken> {
 }
 
 /// Extracts the token server from a registry's 401 response.
-fn token_server(answer: &Answer) -> Option<TokenServer> {
-    let challenges = answer.fields.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
-    challenges.filter_map(|challenge| TokenServer::named_by(&answer.url, challenge)).next()
+fn token_server(response: &UpstreamResponse) -> Option<TokenServer> {
+    let challenges = response.headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
+    challenges.filter_map(|challenge| TokenServer::from_challenge(&response.url, challenge)).next()
 }
 
 impl TokenServer {
     /// Reads `Bearer realm="URL",service="NAME",scope="repository:NAME:pull"`.
-    fn named_by(registry: &Url, challenge: &str) -> Option<Self> {
+    fn from_challenge(registry: &Url, challenge: &str) -> Option<Self> {
         let (scheme, parameters) = challenge.trim_start().split_once(' ')?;
         let mut server = None;
         let (mut service, mut scope) = (None, None);
@@ -315,7 +320,7 @@ mod tests {
     fn bearer_challenge_yields_token_url() {
         let url_for = |challenge: &str| {
             let registry = Url::parse("https://registry.example.org/v2/lab/a/manifests/1").unwrap();
-            let server = TokenServer::named_by(&registry, challenge)?;
+            let server = TokenServer::from_challenge(&registry, challenge)?;
             Some(server.url_for("lab/a").to_string())
         };
         let scope = "scope=repository%3Alab%2Fa%3Apull";

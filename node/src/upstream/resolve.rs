@@ -24,25 +24,25 @@ const ADDRESSES_MAX: usize = 16;
 const LOOKUPS_MAX: usize = 32;
 
 /// How long a result is reused, so that a burst of connections needs only one lookup.
-const CURRENT: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Timeout for a lookup when an older result is available as a fallback.
-const PATIENCE_WITH_FALLBACK: Duration = Duration::from_secs(1);
+const TIMEOUT_WITH_FALLBACK: Duration = Duration::from_secs(1);
 
 /// A blocking function that returns all addresses of a host name.
-type System = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
+type SystemResolver = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
 
 /// A caching DNS resolver. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct HostResolver {
-    system: System,
-    known: Arc<Cache<Arc<str>, Resolved>>,
+    system: SystemResolver,
+    known: Arc<Cache<Arc<str>, ResolvedHost>>,
     lookups: Arc<Semaphore>,
     clock: Clock,
 }
 
 #[derive(Debug, Clone)]
-struct Resolved {
+struct ResolvedHost {
     addresses: Vec<IpAddr>,
     at: Timestamp,
 }
@@ -53,7 +53,7 @@ impl HostResolver {
         Self::with_system(Arc::new(|name| Ok((name, 0).to_socket_addrs()?.map(|a| a.ip()).collect())), clock)
     }
 
-    pub(super) fn with_system(system: System, clock: Clock) -> Self {
+    pub(super) fn with_system(system: SystemResolver, clock: Clock) -> Self {
         let known = Arc::new(Cache::new(NAMES_MAX));
         Self { system, known, lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)), clock }
     }
@@ -65,14 +65,14 @@ impl HostResolver {
     pub(super) async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         match classify_host(host) {
             HostForm::Address(address) => return Ok(vec![address]),
-            HostForm::Nonsense => return Err(not_found(host, "not a valid address")),
+            HostForm::Invalid => return Err(not_found(host, "not a valid address")),
             HostForm::Name => {}
         }
         let Some(known) = self.known.get(host) else { return self.look_up(host).await };
         if self.is_current(&known) {
             return Ok(known.addresses);
         }
-        match tokio::time::timeout(PATIENCE_WITH_FALLBACK, self.look_up(host)).await {
+        match tokio::time::timeout(TIMEOUT_WITH_FALLBACK, self.look_up(host)).await {
             Ok(Ok(addresses)) => Ok(addresses),
             _ => Ok(known.addresses),
         }
@@ -107,12 +107,12 @@ impl HostResolver {
             return Err(not_found(host, "the host name has no address"));
         }
         addresses.truncate(ADDRESSES_MAX);
-        self.known.insert(host.into(), Resolved { addresses: addresses.clone(), at: self.clock.now() });
+        self.known.insert(host.into(), ResolvedHost { addresses: addresses.clone(), at: self.clock.now() });
         Ok(addresses)
     }
 
-    fn is_current(&self, known: &Resolved) -> bool {
-        self.clock.now().since(known.at) < CURRENT
+    fn is_current(&self, known: &ResolvedHost) -> bool {
+        self.clock.now().since(known.at) < CACHE_TTL
     }
 }
 
@@ -137,12 +137,12 @@ mod tests {
     #[tokio::test]
     async fn failed_lookup_falls_back_to_last_result() {
         let (clock, address) = (Clock::manual(Timestamp(0)), IpAddr::from([192, 0, 2, 7]));
-        let answers = Mutex::new(vec![vec![address]]);
-        let system = Arc::new(move |_: &str| answers.lock().pop().ok_or(io::ErrorKind::Other.into()));
+        let responses = Mutex::new(vec![vec![address]]);
+        let system = Arc::new(move |_: &str| responses.lock().pop().ok_or(io::ErrorKind::Other.into()));
         let resolver = HostResolver::with_system(system, clock.clone());
         for _ in 0..3 {
             assert_eq!(resolver.resolve("gone.example.org").await.unwrap(), [address]);
-            clock.advance(CURRENT * 2);
+            clock.advance(CACHE_TTL * 2);
         }
     }
 

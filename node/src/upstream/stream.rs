@@ -30,7 +30,7 @@ impl ReadBytes {
     }
 
     /// Marks the start of a new response.
-    pub(super) fn begin_answer(&self) {
+    pub(super) fn begin_response(&self) {
         self.first_until.store(self.bytes() + FIRST as u64, Ordering::Relaxed);
     }
 

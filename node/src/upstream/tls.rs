@@ -97,7 +97,7 @@ fn explain(error: &io::Error, reason: Option<&Error>) -> String {
         _ => return error.to_string(),
     };
     match reason {
-        // Unwrap the reason, which would otherwise print as `Other(OtherError(CaUsedAsEndEntity))`.
+        // Unwrap the reason, which would otherwise print as `OtherContent(OtherError(CaUsedAsEndEntity))`.
         Some(Error::InvalidCertificate(Other(why))) => format!("invalid peer certificate: {why}; {advice}"),
         _ => format!("{error}; {advice}"),
     }

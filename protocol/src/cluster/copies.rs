@@ -5,13 +5,13 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Cluster;
-use crate::claims::Scene;
 use crate::health::Outcome;
 use crate::identity::{Key, NodeId};
+use crate::leases::LeaseContext;
 use crate::message::Message;
-use crate::output::{Output, Why};
-use crate::rendezvous::home;
-use crate::replication::{Place, choose};
+use crate::output::{Output, PeerFault};
+use crate::rendezvous::coordinator;
+use crate::replication::{CopyTarget, choose};
 use crate::time::Instant;
 
 /// Maximum number of copies that this node downloads at once.
@@ -19,7 +19,7 @@ const COPYING_MAX: usize = 64;
 /// Maximum number of outstanding handover offers.
 const OFFERS_MAX: usize = 64;
 /// Timeout for a peer to complete an offered copy.
-const OFFER_PATIENCE: Duration = Duration::from_secs(30);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of attempts to hand over one object.
 const TRIES: u8 = 3;
 
@@ -36,8 +36,8 @@ impl Cluster {
     pub(super) fn place_copies(&mut self) {
         let mut replication = core::mem::replace(&mut self.replication, crate::replication::Replication::new(0));
         let own = self.own;
-        let is_home = |key| home(key, self.homes.iter().copied()) == Some(own);
-        let copies = replication.decide(self.now, own, is_home, |key| self.places(key));
+        let is_coordinator = |key| coordinator(key, self.coordinators.iter().copied()) == Some(own);
+        let copies = replication.decide(self.now, own, is_coordinator, |key| self.copy_targets(key));
         self.replication = replication;
         for (to, key, from) in copies {
             if to == own {
@@ -49,22 +49,22 @@ impl Cluster {
     }
 
     /// Returns all nodes that could hold a copy of `key`, including this one.
-    fn places(&self, key: Key) -> Vec<Place> {
-        let own = Place {
+    fn copy_targets(&self, key: Key) -> Vec<CopyTarget> {
+        let own = CopyTarget {
             node: self.own,
             load: self.head.load,
-            room: self.head.room,
+            free_space: self.head.free_space,
             holds: self.inventory.holds(key.short()),
             takes: !self.draining(),
         };
         let others = self.peers.greeted().filter(|peer| self.is_live(*peer)).filter_map(|node| {
             let head = self.heads.of(node)?;
-            Some(Place {
+            Some(CopyTarget {
                 node,
                 load: head.load,
-                room: head.room,
+                free_space: head.free_space,
                 // A draining node's copy does not count, because it is about to disappear.
-                holds: !head.draining && self.mirrors.holds(node, key.short()),
+                holds: !head.draining && self.replicas.holds(node, key.short()),
                 takes: !head.draining && !self.health.rank(self.now, node, head.load, key).0,
             })
         });
@@ -72,40 +72,40 @@ impl Cluster {
     }
 
     /// Handles a request from a coordinator or a draining node to copy `key` from `source`.
-    pub(super) fn asked_to_copy(&mut self, asker: NodeId, key: Key, source: NodeId) {
+    pub(super) fn handle_copy_request(&mut self, requester: NodeId, key: Key, source: NodeId) {
         if self.inventory.holds(key.short()) {
             self.report_taken(key);
-            self.send(asker, Message::Copied(key, true));
-        } else if self.draining() || source == self.own || !self.take_copy(asker, key, source) {
-            self.send(asker, Message::Copied(key, false));
+            self.send(requester, Message::Copied(key, true));
+        } else if self.draining() || source == self.own || !self.take_copy(requester, key, source) {
+            self.send(requester, Message::Copied(key, false));
         }
     }
 
-    fn take_copy(&mut self, asker: NodeId, key: Key, from: NodeId) -> bool {
-        let room = self.copying.len() < COPYING_MAX && !self.copying.contains_key(&key);
-        if room {
-            self.copying.insert(key, asker);
+    fn take_copy(&mut self, requester: NodeId, key: Key, from: NodeId) -> bool {
+        let free_space = self.copying.len() < COPYING_MAX && !self.copying.contains_key(&key);
+        if free_space {
+            self.copying.insert(key, requester);
             self.out.push(Output::Copy { key, from });
         }
-        room
+        free_space
     }
 
     /// Reports whether this node succeeded in making a requested copy.
     pub(super) fn copied(&mut self, key: Key, done: bool) {
-        let asker = self.copying.remove(&key);
-        if done && asker.is_some() {
+        let requester = self.copying.remove(&key);
+        if done && requester.is_some() {
             self.report_taken(key);
         }
-        match asker {
-            Some(asker) if asker == self.own => self.replication.copied(self.now, self.own, key, done),
-            Some(asker) => self.send(asker, Message::Copied(key, done)),
+        match requester {
+            Some(requester) if requester == self.own => self.replication.copied(self.now, self.own, key, done),
+            Some(requester) => self.send(requester, Message::Copied(key, done)),
             None => {}
         }
     }
 
     fn report_taken(&mut self, key: Key) {
-        let scene = Scene { now: self.now, own: self.own, homes: &self.homes };
-        self.claims.taken(&scene, key, &mut self.out);
+        let context = LeaseContext { now: self.now, own: self.own, coordinators: &self.coordinators };
+        self.leases.report_copied(&context, key, &mut self.out);
     }
 
     /// Handles a peer's report of whether it made a requested copy.
@@ -125,7 +125,7 @@ impl Cluster {
     pub(super) fn drain(&mut self, draining: bool) {
         if self.head.draining != draining {
             self.head.draining = draining;
-            self.refresh_home(self.own);
+            self.refresh_coordinator(self.own);
             // Announce the change at once. Until all nodes know of it, both this node and the next coordinator may
             // grant a lease for the same key.
             self.announce_head();
@@ -144,7 +144,7 @@ impl Cluster {
     }
 
     fn offer_to_next(&mut self, key: Key, tries: u8, refused: Option<NodeId>) {
-        let mut places = self.places(key);
+        let mut places = self.copy_targets(key);
         places.retain(|place| Some(place.node) != refused);
         places.iter_mut().for_each(|place| {
             place.holds = place.node == self.own;
@@ -152,7 +152,7 @@ impl Cluster {
         });
         match choose(&places, 2).filter(|_| tries > 0) {
             Some((to, from)) => {
-                self.offers.insert(key, Offer { to, until: self.now + OFFER_PATIENCE, tries: tries - 1 });
+                self.offers.insert(key, Offer { to, until: self.now + OFFER_TIMEOUT, tries: tries - 1 });
                 self.send(to, Message::Copy(key, from));
             }
             None => self.out.push(Output::HandedOver { key, to: None }),
@@ -175,10 +175,10 @@ impl Cluster {
     }
 
     /// Records the outcome of an object request to a peer.
-    pub(super) fn answered(&mut self, peer: NodeId, outcome: Outcome) {
-        self.health.answered(self.now, peer, outcome);
+    pub(super) fn record_outcome(&mut self, peer: NodeId, outcome: Outcome) {
+        self.health.request_finished(self.now, peer, outcome);
         if outcome == Outcome::Wrong {
-            self.out.misbehaved(peer, Why::WrongBytes);
+            self.out.misbehaved(peer, PeerFault::WrongBytes);
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Decodes incoming messages and passes each to the component that handles it.
 
 use super::Cluster;
-use crate::claims::Scene;
 use crate::identity::NodeId;
-use crate::message::{Forget, Message, What};
-use crate::output::Why;
+use crate::leases::LeaseContext;
+use crate::message::{Message, Purge, PurgeTarget};
+use crate::output::PeerFault;
 
 /// The maximum number of frames in one `Input::Received`. A driver can pass frames singly or in batches.
 const FRAMES_MAX: usize = 64;
@@ -14,7 +14,7 @@ const BYTES_PER_COST: usize = 512;
 impl Cluster {
     pub(super) fn receive(&mut self, from: NodeId, bytes: &[u8]) {
         if from == self.own {
-            return self.heard_own_key(bytes);
+            return self.self_received(bytes);
         }
         if !self.peers.is_connected(from) {
             return;
@@ -26,13 +26,13 @@ impl Cluster {
             }
             let (message, after) = match Message::decode(rest) {
                 Ok(decoded) => decoded,
-                Err(_) => return self.offended(from, Why::Malformed),
+                Err(_) => return self.report_violation(from, PeerFault::Malformed),
             };
             let length = rest.len() - after.len();
             rest = after;
-            let (affordable, complain) = self.peers.afford(self.now, from, cost(message.as_ref(), length));
+            let (affordable, complain) = self.peers.charge(self.now, from, cost(message.as_ref(), length));
             if complain {
-                self.offended(from, Why::Flood);
+                self.report_violation(from, PeerFault::Flood);
             }
             if !affordable {
                 continue;
@@ -44,19 +44,19 @@ impl Cluster {
                 self.dispatch(from, message);
             }
         }
-        self.offended(from, Why::Flood);
+        self.report_violation(from, PeerFault::Flood);
     }
 
     fn dispatch(&mut self, from: NodeId, message: Message) {
         let now = self.now;
-        let scene = Scene { now, own: self.own, homes: &self.homes };
+        let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
         match message {
-            Message::Hello(hello) => self.hello(from, &hello),
-            Message::Swim(packet) => self.swim(from, &packet),
-            Message::Members(members) => self.listed(from, &members),
-            Message::Bye(incarnation) => self.bye(from, incarnation),
+            Message::Hello(hello) => self.handle_hello(from, &hello),
+            Message::Swim(packet) => self.handle_swim(from, &packet),
+            Message::Members(members) => self.handle_member_list(from, &members),
+            Message::Bye(incarnation) => self.handle_bye(from, incarnation),
 
-            Message::Heads(heads) => heads.iter().for_each(|head| self.heard(from, *head)),
+            Message::Heads(heads) => heads.iter().for_each(|head| self.handle_head(from, *head)),
             Message::Pull(epoch, after) => self.out.send(from, Message::Delta(self.inventory.delta(epoch, after))),
             Message::PageAsk(shape, index) => {
                 if let Some(page) = self.inventory.page(shape, index) {
@@ -68,34 +68,34 @@ impl Cluster {
                     self.out.send(from, Message::Audit(audit));
                 }
             }
-            Message::Delta(_) | Message::Page(_) | Message::Audit(_) => self.copied_inventory(from, message),
+            Message::Delta(_) | Message::Page(_) | Message::Audit(_) => self.handle_inventory_response(from, message),
 
             Message::Claim(key, broken) => {
                 let holder = self.holder_for(from, key);
-                let scene = Scene { now, own: self.own, homes: &self.homes };
-                self.claims.claimed(&scene, from, key, broken, holder, &mut self.out);
+                let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
+                self.leases.handle_request(&context, from, key, broken, holder, &mut self.out);
             }
-            Message::Verdict(key, verdict) => self.claims.verdict(&scene, from, key, verdict, &mut self.out),
-            Message::Renew(keys) => self.claims.renewed(now, from, &keys),
-            Message::Ended(key, stored) => self.claims.ended_at(now, from, key, stored),
-            Message::Confirm(key, age) => self.confirmations.asked(now, from, key, age, &mut self.out),
+            Message::Verdict(key, verdict) => self.leases.handle_verdict(&context, from, key, verdict, &mut self.out),
+            Message::Renew(keys) => self.leases.handle_renewal(now, from, &keys),
+            Message::Ended(key, stored) => self.leases.record_ended(now, from, key, stored),
+            Message::Confirm(key, age) => self.revalidations.handle_query(now, from, key, age, &mut self.out),
             Message::Freshness(key, freshness) => {
-                self.confirmations.answered(now, from, key, freshness, &mut self.out);
+                self.revalidations.handle_response(now, from, key, freshness, &mut self.out);
             }
             Message::Confirmed(key, version, ago) => {
-                self.confirmations.reported(&scene, from, key, version, ago, &mut self.out);
+                self.revalidations.handle_report(&context, from, key, version, ago, &mut self.out);
             }
 
-            Message::Forget(forget) => self.forgetting.ordered(now, from, forget, &mut self.out),
-            Message::Forgot(id, objects) => self.forgetting.answered(from, id, objects, &mut self.out),
-            Message::UsesUplink(is_used) => self.uplink.heard(from, is_used),
-            Message::LeaveAlone(upstream, seconds) => self.left_alone.heard(now, upstream, seconds),
+            Message::Forget(forget) => self.purges.handle_order(now, from, forget, &mut self.out),
+            Message::Forgot(id, objects) => self.purges.handle_response(from, id, objects, &mut self.out),
+            Message::UsesUplink(is_used) => self.uplink.handle_report(from, is_used),
+            Message::LeaveAlone(upstream, seconds) => self.backoffs.handle_report(now, upstream, seconds),
 
             Message::Demands(demands) => self.replication.reported(now, &demands),
-            Message::Copy(key, source) => self.asked_to_copy(from, key, source),
+            Message::Copy(key, source) => self.handle_copy_request(from, key, source),
             Message::Copied(key, done) => self.copied_by(from, key, done),
             Message::Tops(tops) => {
-                self.tops.insert(from, (tops, now));
+                self.top_requests.insert(from, (tops, now));
             }
         }
     }
@@ -109,7 +109,7 @@ fn cost(message: Option<&Message>, bytes: usize) -> u32 {
         Some(Message::AuditAsk(..)) => 4,
         // A purge by prefix scans the whole cache, while a purge by key touches one object. The budget covers all the
         // purges that a peer sends when it connects.
-        Some(Message::Forget(Forget { what: What::Below(_), .. })) => 1000,
+        Some(Message::Forget(Purge { target: PurgeTarget::Below(_), .. })) => 1000,
         Some(Message::Forget(_)) => 8,
         _ => 1,
     };

@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use crate::health::Outcome;
 use crate::identity::{Key, NodeId, Version};
-use crate::message::{Cause, What};
+use crate::message::{PurgeCause, PurgeTarget};
 
 /// Identifies a connection. The driver assigns the numbers and must never reuse one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,14 +71,14 @@ pub enum Input {
         /// The load, from 0 (idle) to 255 (overloaded).
         load: u8,
         /// The share of the cache that is free or easily freed, from 0 (none) to 255 (all).
-        room: u8,
+        free_space: u8,
         /// The total size of the cached objects, in bytes.
         bytes: u64,
     },
     /// Whether this node is downloading from upstream. Report this only if a site-wide bandwidth limit applies.
     UsesUplink(bool),
     /// An upstream has rate-limited this node. The backoff applies to all nodes, because they share one public address.
-    LeaveAlone {
+    BackOff {
         /// The key that all nodes use for this upstream.
         upstream: Key,
         /// The length of the backoff, starting now.
@@ -106,7 +106,7 @@ pub enum Input {
     /// if the node has just started and is still connecting to known peers.
     ///
     /// To download a new version of a cached object, use a separate key, such as a hash of the URL and the validator.
-    Claim {
+    RequestLease {
         /// The key of the object.
         key: Key,
         /// The source that failed, if any.
@@ -123,15 +123,15 @@ pub enum Input {
         stored: bool,
     },
     /// Asks whether any node has revalidated `key` within `age`. The response is [`crate::Output::Fresh`] or
-    /// [`crate::Output::AskUpstream`], and comes within 5.1 s.
-    Confirm {
+    /// [`crate::Output::Revalidate`], and comes within 5.1 s.
+    QueryFreshness {
         /// The key to check.
         key: Key,
         /// The maximum acceptable age of a revalidation.
         age: Duration,
     },
-    /// This node has revalidated a key with upstream, whether or not [`crate::Output::AskUpstream`] requested it.
-    Confirmed {
+    /// This node has revalidated a key with upstream, whether or not [`crate::Output::Revalidate`] requested it.
+    Revalidated {
         /// The revalidated key.
         key: Key,
         /// Upstream's current version, or `None` if upstream did not respond.
@@ -142,18 +142,18 @@ pub enum Input {
 
     /// Sends a purge that this node has already applied to all other nodes. Nodes that are down receive it when they
     /// return. Objects that are revalidated after this point are kept.
-    Forget {
+    Purge {
         /// A random ID, which must be unique among the purges of all nodes.
         id: u64,
         /// The keys or URLs to purge.
-        what: What,
+        target: PurgeTarget,
         /// The reason for the purge.
-        cause: Cause,
-        /// Whether to report the result as [`crate::Output::Forgotten`], which comes within 5 s.
-        answer: bool,
+        cause: PurgeCause,
+        /// Whether to report the result as [`crate::Output::PurgeFinished`], which comes within 5 s.
+        response: bool,
     },
-    /// Response to [`crate::Output::Forget`]: this node has applied the purge.
-    Forgot {
+    /// Response to [`crate::Output::Purge`]: this node has applied the purge.
+    Purged {
         /// The ID of the purge.
         id: u64,
         /// The number of removed objects.
@@ -161,9 +161,9 @@ pub enum Input {
     },
 
     /// This node has sent an object request to a peer.
-    Asked(NodeId),
-    /// An object request to a peer has ended. Report this once for each [`Input::Asked`].
-    Answered {
+    RequestStarted(NodeId),
+    /// An object request to a peer has ended. Report this once for each [`Input::RequestStarted`].
+    RequestFinished {
         /// The peer that received the request.
         peer: NodeId,
         /// The result of the request.

@@ -4,27 +4,27 @@ use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 use core::time::Duration;
 
-use super::peers::Verdict;
+use super::peers::ConnectionDecision;
 use super::profile::Profile;
-use super::{Cluster, ConnectionId, GATHER, RETHINK};
+use super::{BATCH_DELAY, Cluster, ConnectionId, RECHECK_INTERVAL};
 use crate::identity::{Incarnation, NodeId};
-use crate::membership::{Belief, Contact, Event};
+use crate::membership::{Contact, Event, MemberView};
 use crate::message::{ADDRESSES_MAX, Hello, MEMBERS_SENT, Member, Message, State};
-use crate::output::{Output, Why};
+use crate::output::{Output, PeerFault};
 use crate::popularity::{Counter, REQUEST};
-use crate::wire::{Few, FewBytes, GrownFew, Later};
+use crate::wire::{Appended, BoundedBytes, BoundedVec, ExtendedVec};
 
 /// The interval at which this node compares member lists with a random peer, in seconds.
-const COMPARE_EVERY: u64 = 10;
+const COMPARE_INTERVAL: u64 = 10;
 /// The burst limit for sending member lists, in bytes. A limit is needed because at a cold start all lists differ.
 pub(super) const LISTS_MAX: usize = 256 << 10;
 const LISTS_PER_SECOND: usize = 64 << 10;
 /// The approximate encoded size of one member in a list, in bytes.
 const MEMBER_BYTES: usize = 80;
 /// How long the inventory of a departed node is kept in case the node returns.
-const REMEMBERED: Duration = Duration::from_secs(600);
+const INVENTORY_RETENTION: Duration = Duration::from_secs(600);
 /// How long to wait before dialling a node that announced its shutdown.
-const GONE: Duration = Duration::from_secs(5);
+const REDIAL_DELAY: Duration = Duration::from_secs(5);
 /// If peers report higher incarnations of this node about three times within a minute, the node concludes that its
 /// private key was copied.
 const USURPED_MAX: u32 = 3 * REQUEST;
@@ -40,24 +40,24 @@ impl Cluster {
         let now = self.now;
         self.dial_soon();
         if peer == self.own {
-            self.met_own_key(connection, address.filter(|_| dialled));
+            self.self_connected(connection, address.filter(|_| dialled));
             return;
         }
         match address {
             Some(address) if dialled => self.dialling.connected(now, peer, address),
-            Some(address) => self.dialling.lives_at(now, self.own, peer, address),
+            Some(address) => self.dialling.add_member_address(now, self.own, peer, address),
             None => {}
         }
         let dialler = if dialled { self.own } else { peer };
         match self.peers.connected(now, dialler, peer, connection, address) {
-            Verdict::Refuse(why) => self.out.push(Output::Disconnect { peer, connection, why }),
-            Verdict::Take(spare) => {
+            ConnectionDecision::Refuse(why) => self.out.push(Output::Disconnect { peer, connection, why }),
+            ConnectionDecision::Take(spare) => {
                 if let Some(connection) = spare {
-                    self.out.push(Output::Disconnect { peer, connection, why: Why::Spare });
-                    self.mirrors.disconnected(peer);
-                    self.refresh_home(peer);
+                    self.out.push(Output::Disconnect { peer, connection, why: PeerFault::Spare });
+                    self.replicas.disconnected(peer);
+                    self.refresh_coordinator(peer);
                 }
-                self.say_hello(peer);
+                self.send_hello(peer);
             }
         }
     }
@@ -71,86 +71,86 @@ impl Cluster {
     }
 
     /// Cleans up after a connection that closed and was not replaced.
-    pub(super) fn parted(&mut self, peer: NodeId) {
+    pub(super) fn peer_disconnected(&mut self, peer: NodeId) {
         let now = self.now;
         self.dial_soon();
         self.health.unreachable(now, peer);
         self.dialling.disconnected(now, peer, &mut self.random);
-        self.membership.parted(peer);
-        self.mirrors.disconnected(peer);
-        self.claims.disconnected(now, peer);
-        self.confirmations.disconnected(now, peer);
-        self.forgetting.parted(peer, &mut self.out);
-        self.uplink.parted(peer);
-        self.refresh_home(peer);
+        self.membership.peer_disconnected(peer);
+        self.replicas.disconnected(peer);
+        self.leases.disconnected(now, peer);
+        self.revalidations.disconnected(now, peer);
+        self.purges.peer_disconnected(peer, &mut self.out);
+        self.uplink.peer_disconnected(peer);
+        self.refresh_coordinator(peer);
         if !self.is_live(peer) && !self.departed.contains_key(&peer) {
             // The peer never became a member, so keep no state for it.
             self.forget(peer);
         }
     }
 
-    fn disconnect(&mut self, peer: NodeId, why: Why) {
+    fn disconnect(&mut self, peer: NodeId, why: PeerFault) {
         if let Some(connection) = self.peers.remove(peer).map(|peer| peer.connection) {
-            self.parted(peer);
+            self.peer_disconnected(peer);
             self.out.push(Output::Disconnect { peer, connection, why });
         }
     }
 
     /// Reports a protocol violation by `peer`, and temporarily bans the peer after repeated violations.
-    pub(super) fn offended(&mut self, peer: NodeId, why: Why) {
+    pub(super) fn report_violation(&mut self, peer: NodeId, why: PeerFault) {
         self.out.misbehaved(peer, why);
-        if self.peers.offended(self.now, peer) {
-            self.disconnect(peer, Why::PutAside);
-            if let Some(until) = self.peers.aside_until(self.now, peer) {
+        if self.peers.record_offence(self.now, peer) {
+            self.disconnect(peer, PeerFault::Banned);
+            if let Some(until) = self.peers.banned_until(self.now, peer) {
                 self.dialling.postpone(peer, until);
             }
         }
     }
 
-    pub(super) fn say_hello(&mut self, peer: NodeId) {
+    pub(super) fn send_hello(&mut self, peer: NodeId) {
         let hello = Hello {
-            version: *self.config.speaks.end(),
-            oldest: *self.config.speaks.start(),
+            version: *self.config.versions.end(),
+            oldest: *self.config.versions.start(),
             incarnation: self.membership.own().incarnation,
-            addresses: Few::of(self.config.addresses.iter().copied()),
+            addresses: BoundedVec::of(self.config.addresses.iter().copied()),
             yours: self.membership.incarnation_of(peer).unwrap_or_default(),
             members: self.membership.sum(),
-            name: Later(self.own_profile().wire_name()),
-            client_port: Later(self.config.client_port),
+            name: Appended(self.own_profile().wire_name()),
+            client_port: Appended(self.config.client_port),
         };
         self.send(peer, Message::Hello(hello));
     }
 
-    pub(super) fn hello(&mut self, from: NodeId, hello: &Hello) {
+    pub(super) fn handle_hello(&mut self, from: NodeId, hello: &Hello) {
         let now = self.now;
-        let speaks = &self.config.speaks;
+        let speaks = &self.config.versions;
         if hello.oldest > *speaks.end() || hello.version < *speaks.start() {
-            let until = self.peers.speaks_otherwise(now, from);
-            self.disconnect(from, Why::Version);
+            let until = self.peers.record_incompatible_version(now, from);
+            self.disconnect(from, PeerFault::Version);
             self.dialling.postpone(from, until);
             return;
         }
         self.profiles.insert(from, Profile::received(&hello.name.0, hello.client_port.0));
         if hello.yours > self.membership.own().incarnation {
-            self.usurped(hello.yours);
+            self.handle_higher_incarnation(hello.yours);
         }
-        for address in hello.addresses.iter().filter(|address| is_of_use(**address)) {
-            self.dialling.lives_at(now, self.own, from, *address);
+        for address in hello.addresses.iter().filter(|address| is_usable_address(**address)) {
+            self.dialling.add_member_address(now, self.own, from, *address);
         }
         let seen = self.peers.of(from).and_then(|peer| peer.address);
         let address = hello.addresses.first().copied().or(seen);
         let contact = Contact { node: from, incarnation: hello.incarnation.min(Incarnation::MAX), address };
         if self.peers.greet(from, contact.incarnation) {
             self.health.reachable(now, from);
-            self.refresh_home(from);
-            self.introduce_own_head(from);
-            self.forgetting.introduce(now, from, &mut self.out);
-            self.uplink.met(from, &mut self.out);
-            self.left_alone.met(now, from, &mut self.out);
+            self.refresh_coordinator(from);
+            self.send_own_head(from);
+            self.purges.send_remembered(now, from, &mut self.out);
+            self.uplink.peer_connected(from, &mut self.out);
+            self.backoffs.peer_connected(now, from, &mut self.out);
         }
-        self.membership.met(now, contact);
-        let events = self.membership.believe(now, [Belief { contact, refutations: 0, state: State::Alive }], true);
-        self.digest(events);
+        self.membership.peer_connected(now, contact);
+        let events = self.membership.merge(now, [MemberView { contact, refutations: 0, state: State::Alive }], true);
+        self.handle_membership_events(events);
         if hello.members != self.membership.sum() {
             self.send_list(from);
         } else {
@@ -160,7 +160,7 @@ impl Cluster {
 
     /// Handles a report of a higher incarnation of this node than the current one. Either the wall clock went back
     /// before the node started, or another node has the same private key.
-    pub(super) fn usurped(&mut self, incarnation: Incarnation) {
+    pub(super) fn handle_higher_incarnation(&mut self, incarnation: Incarnation) {
         self.usurped.add(self.now, REQUEST);
         if self.usurped.amount(self.now) >= USURPED_MAX {
             self.usurped = Counter::new(self.now);
@@ -169,14 +169,14 @@ impl Cluster {
         }
         let contact = Contact { incarnation: incarnation.next(), ..*self.membership.own() };
         // Start a new epoch, so that inventory updates from earlier incarnations do not appear newer than current ones.
-        self.inventory.live_again(contact.incarnation);
+        self.inventory.start_new_epoch(contact.incarnation);
         self.head.epoch = contact.incarnation;
-        let events = self.membership.live_again(self.now, contact);
-        self.digest(events);
+        let events = self.membership.rejoin(self.now, contact);
+        self.handle_membership_events(events);
     }
 
     /// Advertises this node's new addresses.
-    pub(super) fn moved(&mut self, mut addresses: Vec<SocketAddr>) {
+    pub(super) fn addresses_changed(&mut self, mut addresses: Vec<SocketAddr>) {
         addresses.truncate(ADDRESSES_MAX);
         if addresses == self.config.addresses {
             return;
@@ -186,44 +186,44 @@ impl Cluster {
         let address = self.config.addresses.first().copied();
         if address != own.address {
             let contact = Contact { incarnation: own.incarnation.next(), address, ..own };
-            let events = self.membership.live_again(self.now, contact);
-            self.digest(events);
+            let events = self.membership.rejoin(self.now, contact);
+            self.handle_membership_events(events);
         }
-        self.peers.greeted().collect::<Vec<_>>().into_iter().for_each(|peer| self.say_hello(peer));
+        self.peers.greeted().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
     }
 
-    pub(super) fn swim(&mut self, from: NodeId, packet: &[u8]) {
+    pub(super) fn handle_swim(&mut self, from: NodeId, packet: &[u8]) {
         match self.membership.receive(self.now, from, packet) {
-            Some(events) => self.digest(events),
-            None => self.offended(from, Why::Membership),
+            Some(events) => self.handle_membership_events(events),
+            None => self.report_violation(from, PeerFault::Membership),
         }
     }
 
     /// Merges a complete or partial member list from a peer.
-    pub(super) fn listed(&mut self, from: NodeId, members: &[Member]) {
+    pub(super) fn handle_member_list(&mut self, from: NodeId, members: &[Member]) {
         self.introduced |= members.iter().any(|member| member.node == from);
-        let mut beliefs = Vec::with_capacity(members.len());
+        let mut views = Vec::with_capacity(members.len());
         for member in members {
             let own = self.membership.own().incarnation;
             let incarnation = member.incarnation.min(Incarnation::MAX);
             if member.node == self.own && incarnation != own {
                 if incarnation > own {
-                    self.usurped(incarnation);
+                    self.handle_higher_incarnation(incarnation);
                 }
                 continue;
             }
             if member.state == State::Alive && !self.peers.is_connected(member.node) {
-                for address in member.addresses.iter().filter(|address| is_of_use(**address)) {
-                    self.dialling.lives_at(self.now, self.own, member.node, *address);
+                for address in member.addresses.iter().filter(|address| is_usable_address(**address)) {
+                    self.dialling.add_member_address(self.now, self.own, member.node, *address);
                 }
                 self.dial_soon();
             }
             let contact = Contact { node: member.node, incarnation, address: member.addresses.first().copied() };
-            beliefs.push(Belief { contact, refutations: member.refutations, state: member.state });
+            views.push(MemberView { contact, refutations: member.refutations, state: member.state });
         }
-        let events = self.membership.believe(self.now, beliefs, false);
-        self.digest(events);
-        members.iter().filter_map(|member| member.head).for_each(|head| self.heard(from, head));
+        let events = self.membership.merge(self.now, views, false);
+        self.handle_membership_events(events);
+        members.iter().filter_map(|member| member.head).for_each(|head| self.handle_head(from, head));
         for member in members {
             // A node's own `Hello` takes precedence over second-hand profiles, and non-members get no profile.
             if self.is_live(member.node) && !self.peers.is_greeted(member.node) {
@@ -239,23 +239,23 @@ impl Cluster {
             return;
         }
         self.lists = self.lists.saturating_sub(bytes);
-        let own = Belief { contact: *self.membership.own(), refutations: 0, state: State::Alive };
-        let others = self.membership.beliefs().filter(|belief| belief.contact.node != self.own);
-        let beliefs: Vec<Belief> = core::iter::once(own).chain(others).collect();
-        for some in beliefs.chunks(MEMBERS_SENT) {
-            let members: Vec<Member> = some.iter().map(|belief| self.member(belief)).collect();
-            self.send(to, Message::Members(GrownFew::of(members)));
+        let own = MemberView { contact: *self.membership.own(), refutations: 0, state: State::Alive };
+        let others = self.membership.member_views().filter(|view| view.contact.node != self.own);
+        let views: Vec<MemberView> = core::iter::once(own).chain(others).collect();
+        for some in views.chunks(MEMBERS_SENT) {
+            let members: Vec<Member> = some.iter().map(|view| self.member(view)).collect();
+            self.send(to, Message::Members(ExtendedVec::of(members)));
         }
     }
 
-    fn member(&self, belief: &Belief) -> Member {
-        let Contact { node, incarnation, address } = belief.contact;
+    fn member(&self, view: &MemberView) -> Member {
+        let Contact { node, incarnation, address } = view.contact;
         let mut addresses: Vec<SocketAddr> = if node == self.own {
             self.config.addresses.clone()
         } else {
             address.into_iter().chain(self.dialling.addresses_of(node)).collect()
         };
-        addresses.retain(|address| is_of_use(*address));
+        addresses.retain(|address| is_usable_address(*address));
         let mut seen = Vec::new();
         addresses.retain(|address| {
             !seen.contains(address) && {
@@ -269,9 +269,9 @@ impl Cluster {
         Member {
             node,
             incarnation,
-            refutations: belief.refutations,
-            state: belief.state,
-            addresses: Few::of(addresses),
+            refutations: view.refutations,
+            state: view.state,
+            addresses: BoundedVec::of(addresses),
             head,
             name: profile.wire_name(),
             client_port: profile.client_port,
@@ -279,80 +279,83 @@ impl Cluster {
     }
 
     /// Acts on the events from the membership state machine.
-    pub(super) fn digest(&mut self, events: Vec<Event>) {
+    pub(super) fn handle_membership_events(&mut self, events: Vec<Event>) {
         for event in events {
             match event {
                 Event::Send(to, packet) => {
                     if self.peers.is_greeted(to) {
-                        self.send(to, Message::Swim(FewBytes::of(&packet)));
+                        self.send(to, Message::Swim(BoundedBytes::of(&packet)));
                     }
                 }
-                Event::Up(contact) => self.up(contact),
-                Event::Down(node, found_out) => self.down(node, found_out),
+                Event::Up(contact) => self.member_up(contact),
+                Event::Down(node, found_out) => self.member_down(node, found_out),
                 Event::Rejoined(incarnation) => {
-                    self.news();
-                    self.claims.homes_changed(self.now);
+                    self.schedule_head();
+                    self.leases.coordinators_changed(self.now);
                     self.out.push(Output::Rejoined(incarnation));
                 }
             }
         }
     }
 
-    fn up(&mut self, contact: Contact) {
+    fn member_up(&mut self, contact: Contact) {
         let Contact { node, address, .. } = contact;
         if node == self.own {
             return;
         }
         self.departed.remove(&node);
-        self.dialling.hurry(self.now, self.own, node);
+        self.dialling.reset_backoff(self.now, self.own, node);
         self.dial_soon();
-        if let Some(address) = address.filter(|address| is_of_use(*address)) {
-            self.dialling.lives_at(self.now, self.own, node, address);
+        if let Some(address) = address.filter(|address| is_usable_address(*address)) {
+            self.dialling.add_member_address(self.now, self.own, node, address);
         }
         self.out.push(Output::MemberUp { peer: node, address });
-        self.refresh_home(node);
+        self.refresh_coordinator(node);
     }
 
-    fn down(&mut self, node: NodeId, found_out: bool) {
+    fn member_down(&mut self, node: NodeId, found_out: bool) {
         if node == self.own {
             return;
         }
         self.departed.insert(node, self.now);
         // If the node is still connected, it may only have been suspended or partitioned. Announce to it, so that it
         // learns that it was declared dead.
-        let contact = self.membership.beliefs().map(|belief| belief.contact).find(|contact| contact.node == node);
+        let contact = self.membership.member_views().map(|view| view.contact).find(|contact| contact.node == node);
         if let Some(contact) = contact.filter(|_| self.peers.is_greeted(node)) {
-            self.membership.met(self.now, contact);
+            self.membership.peer_connected(self.now, contact);
         }
-        self.claims.gone(node);
-        self.forgetting.parted(node, &mut self.out);
-        self.replication.gone(self.now, node);
+        self.leases.member_gone(node);
+        self.purges.peer_disconnected(node, &mut self.out);
+        self.replication.member_gone(self.now, node);
         self.out.push(Output::MemberDown(node));
-        self.refresh_home(node);
+        self.refresh_coordinator(node);
         if !found_out {
             return;
         }
         // Notify all peers directly, because gossip is slower and can miss some of them.
-        let Some(belief) = self.membership.beliefs().find(|belief| belief.contact.node == node) else {
+        let Some(view) = self.membership.member_views().find(|view| view.contact.node == node) else {
             return;
         };
-        let news =
-            Message::Members(GrownFew::of([Member { addresses: Few::of([]), head: None, ..self.member(&belief) }]));
+        let news = Message::Members(ExtendedVec::of([Member {
+            addresses: BoundedVec::of([]),
+            head: None,
+            ..self.member(&view)
+        }]));
         for peer in self.peers.greeted().filter(|peer| *peer != node).collect::<Vec<_>>() {
             self.send(peer, news.clone());
         }
     }
 
     /// Handles a peer's announcement that it is leaving.
-    pub(super) fn bye(&mut self, from: NodeId, incarnation: Incarnation) {
+    pub(super) fn handle_bye(&mut self, from: NodeId, incarnation: Incarnation) {
         if let Some(contact) =
             self.membership.live().get(&from).copied().filter(|known| known.incarnation == incarnation)
         {
-            let belief = Belief { contact, refutations: u16::MAX, state: State::Down };
-            let events = self.membership.believe(self.now, [belief], true);
-            self.digest(events);
+            let view = MemberView { contact, refutations: u16::MAX, state: State::Down };
+            let events = self.membership.merge(self.now, [view], true);
+            self.handle_membership_events(events);
         }
-        self.dialling.postpone(from, self.now + GONE);
+        self.dialling.postpone(from, self.now + REDIAL_DELAY);
         self.out.push(Output::Goodbye(from));
     }
 
@@ -362,7 +365,7 @@ impl Cluster {
             self.send(peer, Message::Bye(incarnation));
         }
         let events = self.membership.leave(self.now);
-        self.digest(events);
+        self.handle_membership_events(events);
         self.left = true;
     }
 
@@ -375,64 +378,64 @@ impl Cluster {
     }
 
     /// Updates whether `node` can be a coordinator, and schedules a check of its inventory.
-    pub(super) fn refresh_home(&mut self, node: NodeId) {
-        self.mirrors.reachable(node);
-        self.ask_soon();
+    pub(super) fn refresh_coordinator(&mut self, node: NodeId) {
+        self.replicas.reachable(node);
+        self.schedule_inventory_requests();
         let able = if node == self.own {
             !self.draining()
         } else {
             let leaves = self.heads.of(node).is_some_and(|head| head.draining);
             self.peers.is_greeted(node) && self.is_live(node) && !leaves
         };
-        match (self.homes.binary_search(&node), able) {
-            (Err(place), true) => self.homes.insert(place, node),
+        match (self.coordinators.binary_search(&node), able) {
+            (Err(place), true) => self.coordinators.insert(place, node),
             (Ok(place), false) => {
-                self.homes.remove(place);
+                self.coordinators.remove(place);
             }
             _ => return,
         }
-        self.claims.homes_changed(self.now);
+        self.leases.coordinators_changed(self.now);
     }
 
     /// Schedules a check for due dials.
     pub(super) fn dial_soon(&mut self) {
-        self.dial_at = self.dial_at.min(self.now.max(self.dialled_at + GATHER));
+        self.dial_at = self.dial_at.min(self.now.max(self.dialled_at + BATCH_DELAY));
     }
 
     /// Dials the addresses that are due.
     pub(super) fn dial(&mut self) {
         let now = self.now;
-        let connected = |peer| self.peers.is_connected(peer) || self.peers.aside_until(now, peer).is_some();
+        let connected = |peer| self.peers.is_connected(peer) || self.peers.banned_until(now, peer).is_some();
         for address in self.dialling.due(now, connected) {
             self.out.push(Output::Dial(address));
         }
         self.dialled_at = now;
         let next = self.dialling.deadline().unwrap_or(self.tick_at);
-        self.dial_at = next.max(now + RETHINK);
+        self.dial_at = next.max(now + RECHECK_INTERVAL);
     }
 
     /// Runs the membership housekeeping, once per second.
-    pub(super) fn tidy_members(&mut self) {
+    pub(super) fn expire_members(&mut self) {
         let now = self.now;
-        for peer in self.peers.silent(now) {
-            self.disconnect(peer, Why::Silent);
+        for peer in self.peers.overdue_hellos(now) {
+            self.disconnect(peer, PeerFault::Silent);
         }
         self.lists = (self.lists + LISTS_PER_SECOND).min(LISTS_MAX);
-        if self.ticks.is_multiple_of(COMPARE_EVERY) {
+        if self.ticks.is_multiple_of(COMPARE_INTERVAL) {
             let greeted: Vec<NodeId> = self.peers.greeted().collect();
-            self.random.pick(&greeted, 1).into_iter().for_each(|peer| self.say_hello(peer));
-            self.dialling.tidy(now, |peer| self.peers.is_connected(peer));
+            self.random.pick(&greeted, 1).into_iter().for_each(|peer| self.send_hello(peer));
+            self.dialling.expire(now, |peer| self.peers.is_connected(peer));
         }
         self.forget_departed();
     }
 
     fn forget_departed(&mut self) {
         let now = self.now;
-        let crowded = !self.departed.is_empty() && self.mirrors.bytes() > self.config.mirrors_bytes_max / 2;
+        let crowded = !self.departed.is_empty() && self.replicas.bytes() > self.config.mirrors_bytes_max / 2;
         let forgotten: Vec<NodeId> = self
             .departed
             .iter()
-            .filter(|(_, since)| crowded || now.since(**since) > REMEMBERED)
+            .filter(|(_, since)| crowded || now.since(**since) > INVENTORY_RETENTION)
             .map(|(node, _)| *node)
             .collect();
         for node in forgotten {
@@ -443,16 +446,16 @@ impl Cluster {
 
     fn forget(&mut self, node: NodeId) {
         self.heads.forget(node);
-        self.mirrors.forget(node);
+        self.replicas.forget(node);
         self.health.forget(self.now, node);
-        self.tops.remove(&node);
+        self.top_requests.remove(&node);
         self.profiles.remove(&node);
     }
 }
 
 /// Returns whether other hosts can use `address`. Unspecified and IPv6 link-local addresses are meaningful only
 /// locally.
-const fn is_of_use(address: SocketAddr) -> bool {
+const fn is_usable_address(address: SocketAddr) -> bool {
     match address.ip() {
         IpAddr::V4(ip) => !ip.is_unspecified(),
         IpAddr::V6(ip) => !ip.is_unspecified() && !ip.is_unicast_link_local(),

@@ -9,7 +9,7 @@ use core::time::Duration;
 
 use super::ConnectionId;
 use crate::identity::{Incarnation, NodeId};
-use crate::output::Why;
+use crate::output::PeerFault;
 use crate::popularity::{Counter, REQUEST};
 use crate::time::Instant;
 
@@ -18,19 +18,19 @@ const CONNECTED_MAX: usize = 4096;
 /// The maximum number of peers whose offences are remembered.
 const OFFENDERS_MAX: usize = 4096;
 /// Two connections in opposite directions count as simultaneous if they are established within this time.
-const SAME_TIME: Duration = Duration::from_secs(3);
+const SIMULTANEOUS_WINDOW: Duration = Duration::from_secs(3);
 /// A connection is closed if no `Hello` arrives within this time.
-const HELLO_PATIENCE: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The threshold for banning a peer: about four offences within ten seconds, or six within a minute.
 const OFFENCES_MAX: u32 = 7 * REQUEST / 2;
 /// The length of a ban.
-const ASIDE: Duration = Duration::from_secs(60);
+const BAN_DURATION: Duration = Duration::from_secs(60);
 /// The delay before redialling a peer with an incompatible protocol version, which may have been upgraded by then.
-const OTHER_VERSION: Duration = Duration::from_secs(30);
+const INCOMPATIBLE_REDIAL_DELAY: Duration = Duration::from_secs(30);
 /// The burst limit for the work that a peer can cause on this node. A small message costs about one unit.
 const BUDGET: u32 = 20_000;
 const BUDGET_PER_SECOND: u64 = 5_000;
-const COMPLAIN_EVERY: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All connections, and the offence records, which outlive connections.
 #[derive(Debug, Default)]
@@ -53,25 +53,25 @@ pub(super) struct Peer {
     budget: u32,
     budget_at: Instant,
     /// The earliest time for the next flood report. A flood is reported at most once per second.
-    complain_at: Instant,
+    warn_at: Instant,
 }
 
 #[derive(Debug)]
 struct Offender {
     offences: Counter,
     total: u64,
-    aside_until: Instant,
-    /// Whether incoming connections from the peer are accepted before `aside_until`.
+    banned_until: Instant,
+    /// Whether incoming connections from the peer are accepted before `banned_until`.
     may_come: bool,
 }
 
 /// The decision about a new connection.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ConnectionDecision {
     /// Use the new connection, and close the given previous one, if any.
     Take(Option<ConnectionId>),
     /// Close the new connection.
-    Refuse(Why),
+    Refuse(PeerFault),
 }
 
 impl Peers {
@@ -83,12 +83,12 @@ impl Peers {
         peer: NodeId,
         connection: ConnectionId,
         address: Option<SocketAddr>,
-    ) -> Verdict {
-        if self.offenders.get(&peer).is_some_and(|offender| now < offender.aside_until && !offender.may_come) {
-            return Verdict::Refuse(Why::PutAside);
+    ) -> ConnectionDecision {
+        if self.offenders.get(&peer).is_some_and(|offender| now < offender.banned_until && !offender.may_come) {
+            return ConnectionDecision::Refuse(PeerFault::Banned);
         }
         if self.peers.len() >= CONNECTED_MAX && !self.peers.contains_key(&peer) {
-            return Verdict::Refuse(Why::TooMany);
+            return ConnectionDecision::Refuse(PeerFault::TooMany);
         }
         let new = Peer {
             connection,
@@ -99,20 +99,20 @@ impl Peers {
             has_sent_head: false,
             budget: BUDGET,
             budget_at: now,
-            complain_at: now,
+            warn_at: now,
         };
         let Some(old) = self.peers.get_mut(&peer) else {
             self.peers.insert(peer, new);
-            return Verdict::Take(None);
+            return ConnectionDecision::Take(None);
         };
-        let same_time = now.since(old.since) < SAME_TIME && old.dialler != dialler;
+        let same_time = now.since(old.since) < SIMULTANEOUS_WINDOW && old.dialler != dialler;
         if same_time && old.dialler < dialler {
-            return Verdict::Refuse(Why::Spare);
+            return ConnectionDecision::Refuse(PeerFault::Spare);
         }
         let spare = old.connection;
         // Carry the budget over, so that a peer cannot refill it by reconnecting.
-        *old = Peer { budget: old.budget, budget_at: old.budget_at, complain_at: old.complain_at, ..new };
-        Verdict::Take(Some(spare))
+        *old = Peer { budget: old.budget, budget_at: old.budget_at, warn_at: old.warn_at, ..new };
+        ConnectionDecision::Take(Some(spare))
     }
 
     /// Removes a closed connection. Returns false if it was not the peer's current connection.
@@ -165,7 +165,7 @@ impl Peers {
 
     /// Charges `cost` to the peer's budget. Returns whether the budget was sufficient, and whether a flood should be
     /// reported. The caller drops the message if the budget was not sufficient.
-    pub(super) fn afford(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
+    pub(super) fn charge(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
         let Some(peer) = self.peers.get_mut(&peer) else {
             return (false, false);
         };
@@ -178,15 +178,15 @@ impl Peers {
             peer.budget -= cost;
             return (true, false);
         }
-        let complain = now >= peer.complain_at;
+        let complain = now >= peer.warn_at;
         if complain {
-            peer.complain_at = now + COMPLAIN_EVERY;
+            peer.warn_at = now + WARNING_INTERVAL;
         }
         (false, complain)
     }
 
     /// Counts an offence. Returns true if the peer is now banned.
-    pub(super) fn offended(&mut self, now: Instant, peer: NodeId) -> bool {
+    pub(super) fn record_offence(&mut self, now: Instant, peer: NodeId) -> bool {
         let Some(offender) = self.offender(now, peer) else {
             return false;
         };
@@ -194,7 +194,7 @@ impl Peers {
         offender.total += 1;
         let too_many = offender.offences.amount(now) >= OFFENCES_MAX;
         if too_many {
-            offender.aside_until = now + ASIDE;
+            offender.banned_until = now + BAN_DURATION;
             offender.may_come = false;
             offender.offences = Counter::new(now);
         }
@@ -202,18 +202,18 @@ impl Peers {
     }
 
     /// Records that `peer` has an incompatible protocol version. Returns when it can be dialled again.
-    pub(super) fn speaks_otherwise(&mut self, now: Instant, peer: NodeId) -> Instant {
-        let until = now + OTHER_VERSION;
+    pub(super) fn record_incompatible_version(&mut self, now: Instant, peer: NodeId) -> Instant {
+        let until = now + INCOMPATIBLE_REDIAL_DELAY;
         if let Some(offender) = self.offender(now, peer) {
-            offender.aside_until = offender.aside_until.max(until);
+            offender.banned_until = offender.banned_until.max(until);
             offender.may_come = true;
         }
         until
     }
 
     /// Returns the end of the peer's ban, if it is banned.
-    pub(super) fn aside_until(&self, now: Instant, peer: NodeId) -> Option<Instant> {
-        self.offenders.get(&peer).map(|offender| offender.aside_until).filter(|until| now < *until)
+    pub(super) fn banned_until(&self, now: Instant, peer: NodeId) -> Option<Instant> {
+        self.offenders.get(&peer).map(|offender| offender.banned_until).filter(|until| now < *until)
     }
 
     /// Returns the total number of offences recorded for `peer`.
@@ -222,16 +222,16 @@ impl Peers {
     }
 
     /// Returns the peers whose `Hello` is overdue.
-    pub(super) fn silent(&self, now: Instant) -> alloc::vec::Vec<NodeId> {
-        let late = |peer: &Peer| peer.greeted.is_none() && now.since(peer.since) >= HELLO_PATIENCE;
+    pub(super) fn overdue_hellos(&self, now: Instant) -> alloc::vec::Vec<NodeId> {
+        let late = |peer: &Peer| peer.greeted.is_none() && now.since(peer.since) >= HELLO_TIMEOUT;
         self.peers.iter().filter(|(_, peer)| late(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Drops expired offence records. Calling this once per second is enough.
-    pub(super) fn tidy(&mut self, now: Instant) {
+    pub(super) fn expire(&mut self, now: Instant) {
         let peers = &self.peers;
         self.offenders.retain(|id, offender| {
-            now < offender.aside_until || offender.offences.amount(now) > 0 || peers.contains_key(id)
+            now < offender.banned_until || offender.offences.amount(now) > 0 || peers.contains_key(id)
         });
     }
 
@@ -239,7 +239,7 @@ impl Peers {
         if self.offenders.len() >= OFFENDERS_MAX && !self.offenders.contains_key(&peer) {
             return None;
         }
-        let fresh = || Offender { offences: Counter::new(now), total: 0, aside_until: now, may_come: false };
+        let fresh = || Offender { offences: Counter::new(now), total: 0, banned_until: now, may_come: false };
         Some(self.offenders.entry(peer).or_insert_with(fresh))
     }
 }
@@ -255,7 +255,7 @@ mod tests {
         Instant::from_micros(millis * 1000)
     }
 
-    fn connect(peers: &mut Peers, now: Instant, dialler: NodeId, number: u64) -> Verdict {
+    fn connect(peers: &mut Peers, now: Instant, dialler: NodeId, number: u64) -> ConnectionDecision {
         peers.connected(now, dialler, HIGH, ConnectionId(number), None)
     }
 
@@ -263,7 +263,7 @@ mod tests {
     fn simultaneous_dials_keep_the_connection_of_the_lower_id() {
         for (first, second, kept) in [(LOW, HIGH, 1), (HIGH, LOW, 2)] {
             let mut peers = Peers::default();
-            assert_eq!(connect(&mut peers, at(0), first, 1), Verdict::Take(None));
+            assert_eq!(connect(&mut peers, at(0), first, 1), ConnectionDecision::Take(None));
             connect(&mut peers, at(100), second, 2);
             assert_eq!(peers.of(HIGH).map(|peer| peer.connection), Some(ConnectionId(kept)));
         }
@@ -273,7 +273,7 @@ mod tests {
     fn later_connection_replaces_the_earlier_one() {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
-        assert_eq!(connect(&mut peers, at(10_000), HIGH, 2), Verdict::Take(Some(ConnectionId(1))));
+        assert_eq!(connect(&mut peers, at(10_000), HIGH, 2), ConnectionDecision::Take(Some(ConnectionId(1))));
         assert!(!peers.disconnected(HIGH, ConnectionId(1)), "the end of the old one is no news");
         assert!(peers.disconnected(HIGH, ConnectionId(2)));
     }
@@ -282,22 +282,22 @@ mod tests {
     fn repeated_offences_cause_a_temporary_ban() {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
-        assert!((0..3).all(|_| !peers.offended(at(0), HIGH)));
-        assert!(peers.offended(at(0), HIGH));
-        assert_eq!(connect(&mut peers, at(1000), HIGH, 2), Verdict::Refuse(Why::PutAside));
-        assert_eq!(connect(&mut peers, at(60_000), HIGH, 2), Verdict::Take(Some(ConnectionId(1))));
+        assert!((0..3).all(|_| !peers.record_offence(at(0), HIGH)));
+        assert!(peers.record_offence(at(0), HIGH));
+        assert_eq!(connect(&mut peers, at(1000), HIGH, 2), ConnectionDecision::Refuse(PeerFault::Banned));
+        assert_eq!(connect(&mut peers, at(60_000), HIGH, 2), ConnectionDecision::Take(Some(ConnectionId(1))));
         assert_eq!(peers.offences(HIGH), 4);
         // Infrequent offences never lead to a ban.
-        assert!((1..20).all(|minute| !peers.offended(at(60_000 + minute * 60_000), HIGH)));
+        assert!((1..20).all(|minute| !peers.record_offence(at(60_000 + minute * 60_000), HIGH)));
     }
 
     #[test]
     fn flood_is_dropped_and_reported_once_per_second() {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
-        let answers: alloc::vec::Vec<_> = (0..BUDGET * 2).map(|_| peers.afford(at(1), HIGH, 1)).collect();
-        assert_eq!(answers.iter().filter(|(done, _)| *done).count(), BUDGET as usize);
-        assert_eq!(answers.iter().filter(|(_, complain)| *complain).count(), 1);
-        assert_eq!(peers.afford(at(1000), HIGH, 1000), (true, false));
+        let responses: alloc::vec::Vec<_> = (0..BUDGET * 2).map(|_| peers.charge(at(1), HIGH, 1)).collect();
+        assert_eq!(responses.iter().filter(|(done, _)| *done).count(), BUDGET as usize);
+        assert_eq!(responses.iter().filter(|(_, complain)| *complain).count(), 1);
+        assert_eq!(peers.charge(at(1000), HIGH, 1000), (true, false));
     }
 }

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 use super::Cluster;
-use super::query::{turn, without_load};
+use super::query::{node_index_for, without_load};
 use crate::identity::NodeId;
 
 /// The maximum number of remembered clients. Further clients are assigned a node but are not recorded.
@@ -25,10 +25,10 @@ impl Cluster {
     /// Like [`Self::nodes_by_load`], but for a client that is being set up and will keep its first node for a long
     /// time. The current load is therefore ignored. Every node gets about the same number of clients, and a returning
     /// client keeps its node.
-    pub fn nodes_for_new(&mut self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
+    pub fn nodes_for_new_client(&mut self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = without_load(self.nodes_for_clients());
         let ids: Vec<NodeId> = nodes.iter().map(|(node, _)| *node).collect();
-        let first = self.placements.place(client, &ids, turn(client, ids.len()));
+        let first = self.placements.place(client, &ids, node_index_for(client, ids.len()));
         nodes.rotate_left(first);
         nodes
     }
@@ -36,7 +36,8 @@ impl Cluster {
 
 impl Placements {
     /// Returns the index in `nodes` of the node for `client`. A client keeps its previous node unless another has at
-    /// least two clients fewer. Otherwise it gets the first node with the fewest clients, searching from index `turn`.
+    /// least two clients fewer. Otherwise it gets the first node with the fewest clients, searching from index
+    /// `node_index_for`.
     pub(super) fn place(&mut self, client: u64, nodes: &[NodeId], turn: usize) -> usize {
         let clients = |place: usize| self.clients.get(&nodes[place]).copied().unwrap_or(0);
         let in_turn = (turn..nodes.len()).chain(0..turn);

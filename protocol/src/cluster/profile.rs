@@ -4,7 +4,7 @@ use alloc::string::String;
 use core::net::SocketAddr;
 
 use crate::message::NODE_NAME_MAX;
-use crate::wire::FewBytes;
+use crate::wire::BoundedBytes;
 
 /// The details that a node advertises for display and for client configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,8 +30,8 @@ impl Profile {
     }
 
     /// Returns the name in its wire form.
-    pub(super) fn wire_name(&self) -> FewBytes<NODE_NAME_MAX> {
-        FewBytes::of(self.name.as_bytes())
+    pub(super) fn wire_name(&self) -> BoundedBytes<NODE_NAME_MAX> {
+        BoundedBytes::of(self.name.as_bytes())
     }
 
     /// Returns the client address of a node that peers reach at `address`. The port is the same unless the profile

@@ -10,9 +10,9 @@ use super::Cluster;
 use crate::health::Plan;
 use crate::identity::{Incarnation, Key, NodeId, affinity};
 use crate::membership::Contact;
-use crate::message::{Cause, Head};
+use crate::message::{Head, PurgeCause};
 use crate::popularity::REQUEST;
-use crate::rendezvous::home;
+use crate::rendezvous::coordinator;
 
 /// An object read from a peer is cached locally if its recent local request count reaches this, in units of
 /// [`REQUEST`].
@@ -20,7 +20,7 @@ const WORTH_KEEPING: u32 = 4 * REQUEST;
 /// Loads are compared in steps of this size. With finer steps, all clients would be sent to the same node.
 const LOAD_STEP: u8 = 32;
 /// How long a peer's report of its most requested packages stays valid.
-const TOPS_BELIEVED: Duration = Duration::from_secs(180);
+const TOPS_TTL: Duration = Duration::from_secs(180);
 
 /// The site as this node sees it.
 #[derive(Clone, Debug)]
@@ -73,9 +73,9 @@ impl Cluster {
     ///
     /// The plan is only a hint. A peer may have evicted the object, and about 2 in 10,000 lookups are false positives.
     /// Peers that are dead, disconnected or known to have sent corrupt data are excluded. If all sources fail, send
-    /// [`super::Input::Claim`] with the last one as `broken`.
+    /// [`super::Input::RequestLease`] with the last one as `broken`.
     pub fn plan(&self, key: Key) -> Plan {
-        let holders = self.mirrors.holders(key.short()).filter(|peer| self.is_usable(*peer));
+        let holders = self.replicas.holders(key.short()).filter(|peer| self.is_usable(*peer));
         let sources = self.health.sources(self.now, key, holders.map(|peer| (peer, self.load_of(peer))));
         let wanted = self.replication.local().amount(self.now, &key) >= WORTH_KEEPING;
         // Keep the object if only one peer has it, because that peer can evict it or leave at any time.
@@ -103,13 +103,13 @@ impl Cluster {
 
     fn staying_holders(&self, key: Key) -> impl Iterator<Item = NodeId> {
         let stays = |peer: &NodeId| self.heads.of(*peer).is_some_and(|head| !head.draining);
-        self.mirrors.holders(key.short()).filter(|peer| self.is_live(*peer)).filter(stays)
+        self.replicas.holders(key.short()).filter(|peer| self.is_live(*peer)).filter(stays)
     }
 
     /// Returns the cause of a purge that matches these keys or this URL and was issued since the object's last
     /// revalidation, `age` ago. A peer that still offers such an object has not received the purge yet.
-    pub fn is_forgotten(&self, names: &[Key], url: &str, age: Duration) -> Option<Cause> {
-        self.forgetting.is_forgotten(self.now, names, url, age)
+    pub fn is_purged(&self, names: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
+        self.purges.is_purged(self.now, names, url, age)
     }
 
     /// Returns the number of nodes that share the site's upstream bandwidth limit: this node, plus the rate-limited
@@ -119,13 +119,13 @@ impl Cluster {
     }
 
     /// Returns the remaining backoff time for an upstream that has rate-limited a node of the site.
-    pub fn left_alone(&self, upstream: Key) -> Duration {
-        self.left_alone.left(self.now, upstream)
+    pub fn remaining_backoff(&self, upstream: Key) -> Duration {
+        self.backoffs.remaining(self.now, upstream)
     }
 
     /// Returns the coordinator for `key`, or this node if no node is eligible.
-    pub fn home_of(&self, key: Key) -> NodeId {
-        home(key, self.homes.iter().copied()).unwrap_or(self.own)
+    pub fn coordinator_for(&self, key: Key) -> NodeId {
+        coordinator(key, self.coordinators.iter().copied()).unwrap_or(self.own)
     }
 
     /// Returns the live members other than this node, whether connected or not, ordered by ID.
@@ -150,7 +150,7 @@ impl Cluster {
         let mut nodes = self.nodes_for_clients();
         nodes.sort_by_key(|(load, ..)| *load / LOAD_STEP);
         for equals in nodes.chunk_by_mut(|(one, ..), (next, ..)| one / LOAD_STEP == next / LOAD_STEP) {
-            equals.rotate_left(turn(client, equals.len()));
+            equals.rotate_left(node_index_for(client, equals.len()));
         }
         without_load(nodes)
     }
@@ -176,16 +176,19 @@ impl Cluster {
         for (name, amount) in self.names.tops(self.now, count.max(64)) {
             *sums.entry(name).or_default() += u64::from(amount);
         }
-        for (tops, _) in self.tops.values().filter(|(_, at)| self.now.since(*at) < TOPS_BELIEVED) {
+        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < TOPS_TTL) {
             for demand in tops.names.iter() {
                 *sums.entry(demand.name.to_vec()).or_default() += u64::from(demand.amount);
             }
         }
-        most(sums, count).into_iter().map(|(name, sum)| (String::from_utf8_lossy(&name).into_owned(), sum)).collect()
+        top_entries(sums, count)
+            .into_iter()
+            .map(|(name, sum)| (String::from_utf8_lossy(&name).into_owned(), sum))
+            .collect()
     }
 
     /// Returns the most requested package names on this node, in descending order, with counts in units of [`REQUEST`].
-    pub fn own_names(&self, count: usize) -> Vec<(String, u32)> {
+    pub fn local_name_counts(&self, count: usize) -> Vec<(String, u32)> {
         let names = self.names.tops(self.now, count).into_iter();
         names.map(|(name, amount)| (String::from_utf8_lossy(&name).into_owned(), amount)).collect()
     }
@@ -196,12 +199,12 @@ impl Cluster {
         for (key, amount) in self.replication.local().tops(self.now, count.max(64)) {
             *sums.entry(key).or_default() += u64::from(amount);
         }
-        for (tops, _) in self.tops.values().filter(|(_, at)| self.now.since(*at) < TOPS_BELIEVED) {
+        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < TOPS_TTL) {
             for demand in tops.objects.iter() {
                 *sums.entry(demand.key).or_default() += u64::from(demand.amount);
             }
         }
-        most(sums, count)
+        top_entries(sums, count)
     }
 
     /// Returns this node's view of the site.
@@ -213,28 +216,28 @@ impl Cluster {
             client_address: self.client_address(contact),
             connected: self.peers.is_greeted(contact.node),
             head: self.heads.of(contact.node).copied(),
-            current: self.mirrors.is_current(contact.node),
+            current: self.replicas.is_current(contact.node),
             offences: self.peers.offences(contact.node),
         };
         Status {
             incarnation: self.membership.own().incarnation,
             head: self.head,
             members: self.membership.live().values().map(member).collect(),
-            mirrors_bytes: self.mirrors.bytes(),
+            mirrors_bytes: self.replicas.bytes(),
         }
     }
 
-    /// Returns a node other than `asker` that probably has `key`. Returns `None` if `asker` appears to have the key
-    /// itself, because it then needs a different version.
-    pub(super) fn holder_for(&self, asker: NodeId, key: Key) -> Option<NodeId> {
+    /// Returns a node other than `requester` that probably has `key`. Returns `None` if `requester` appears to have the
+    /// key itself, because it then needs a different version.
+    pub(super) fn holder_for(&self, requester: NodeId, key: Key) -> Option<NodeId> {
         let own = self.inventory.holds(key.short());
-        if self.mirrors.holds(asker, key.short()) || (own && asker == self.own) {
+        if self.replicas.holds(requester, key.short()) || (own && requester == self.own) {
             return None;
         }
         if own {
             return Some(self.own);
         }
-        self.plan(key).sources.first().map(|source| source.peer).filter(|peer| *peer != asker)
+        self.plan(key).sources.first().map(|source| source.peer).filter(|peer| *peer != requester)
     }
 
     fn is_usable(&self, peer: NodeId) -> bool {
@@ -257,13 +260,13 @@ pub(super) fn without_load(nodes: Vec<(u8, NodeId, Option<SocketAddr>)>) -> Vec<
 
 /// Maps `client` to one of `count` nodes. Consecutive numbers, such as LAN addresses, are spread evenly. With a random
 /// assignment, the busiest of 100 nodes would have 50% more clients than average.
-pub(super) const fn turn(client: u64, count: usize) -> usize {
+pub(super) const fn node_index_for(client: u64, count: usize) -> usize {
     /// 2^64 divided by the golden ratio. Any number of its consecutive multiples is spread evenly.
     const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
     ((client.wrapping_mul(GOLDEN) as u128 * count as u128) >> 64) as usize
 }
 
-fn most<K: Ord>(sums: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
+fn top_entries<K: Ord>(sums: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
     let mut sums: Vec<(K, u64)> = sums.into_iter().collect();
     sums.sort_by(|(a, more), (b, less)| less.cmp(more).then_with(|| a.cmp(b)));
     sums.truncate(count);
@@ -281,7 +284,7 @@ mod tests {
         for step in [1, 2, 10, 256] {
             for nodes in [2, 5, 16, 100] {
                 let mut clients = alloc::vec![0u32; nodes];
-                (0..20 * nodes as u64).for_each(|client| clients[turn(network + client * step, nodes)] += 1);
+                (0..20 * nodes as u64).for_each(|client| clients[node_index_for(network + client * step, nodes)] += 1);
                 assert!(clients.iter().all(|clients| (14..=26).contains(clients)), "{step}, {nodes}: {clients:?}");
             }
         }

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::message::{Hello, Member, State};
-use crate::output::Why;
-use crate::wire::{Few, FewBytes, GrownFew, Later};
+use crate::output::PeerFault;
+use crate::wire::{Appended, BoundedBytes, BoundedVec, ExtendedVec};
 
 const PEER: NodeId = NodeId([9; 16]);
 const KEY: Key = Key([3; 16]);
@@ -40,11 +40,11 @@ fn meet(cluster: &mut Cluster, peer: NodeId) {
         version: VERSION,
         oldest: VERSION_OLDEST,
         incarnation: Incarnation(7),
-        addresses: Few::of(["192.0.2.9:3142".parse().unwrap()]),
+        addresses: BoundedVec::of(["192.0.2.9:3142".parse().unwrap()]),
         yours: Incarnation(0),
         members: 0,
-        name: Later(FewBytes::of(b"lab9")),
-        client_port: Later(8080),
+        name: Appended(BoundedBytes::of(b"lab9")),
+        client_port: Appended(8080),
     };
     cluster.handle(at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
 }
@@ -52,7 +52,7 @@ fn meet(cluster: &mut Cluster, peer: NodeId) {
 /// Returns the `Head` of a node with an empty cache.
 fn head(node: NodeId) -> Head {
     let epoch = Incarnation(7);
-    Head { node, epoch, beat: 0, sequence: 0, count: 0, load: 0, room: 9, draining: false, bytes: 0 }
+    Head { node, epoch, beat: 0, sequence: 0, count: 0, load: 0, free_space: 9, draining: false, bytes: 0 }
 }
 
 #[test]
@@ -66,11 +66,11 @@ fn bye_message_is_reported_as_goodbye() {
 #[test]
 fn single_node_decides_immediately() {
     let mut cluster = alone();
-    cluster.handle(at(0), Input::Claim { key: KEY, broken: None });
-    cluster.handle(at(0), Input::Confirm { key: KEY, age: Duration::ZERO });
+    cluster.handle(at(0), Input::RequestLease { key: KEY, broken: None });
+    cluster.handle(at(0), Input::QueryFreshness { key: KEY, age: Duration::ZERO });
     let outputs = outputs(&mut cluster);
     assert!(outputs.contains(&Output::Granted { key: KEY, shared: true }));
-    assert!(outputs.contains(&Output::AskUpstream(KEY)));
+    assert!(outputs.contains(&Output::Revalidate(KEY)));
     assert!(cluster.plan(KEY).sources.is_empty());
 }
 
@@ -83,15 +83,15 @@ fn new_node_holds_lease_requests_until_each_peer_sends_its_head() {
         incarnation: Incarnation(7),
         refutations: 0,
         state: State::Alive,
-        addresses: Few::of([]),
+        addresses: BoundedVec::of([]),
         head: Some(head(node)),
-        name: FewBytes::of(b""),
+        name: BoundedBytes::of(b""),
         client_port: 0,
     };
-    let list = Message::Members(GrownFew::of([listed(PEER), listed(other)])).encode();
+    let list = Message::Members(ExtendedVec::of([listed(PEER), listed(other)])).encode();
     cluster.handle(at(3), Input::Received { from: PEER, bytes: list });
     meet(&mut cluster, other);
-    cluster.handle(at(4), Input::Claim { key: KEY, broken: None });
+    cluster.handle(at(4), Input::RequestLease { key: KEY, broken: None });
     let claims = |cluster: &mut Cluster| {
         let is_claim = |output: &Output| match output {
             Output::Send { frame, .. } => matches!(Message::decode(frame), Ok((Some(Message::Claim(..)), _))),
@@ -100,7 +100,8 @@ fn new_node_holds_lease_requests_until_each_peer_sends_its_head() {
         outputs(cluster).iter().filter(|output| is_claim(output)).count()
     };
     assert_eq!(claims(&mut cluster), 0, "the other may have stored it since");
-    cluster.handle(at(5), Input::Received { from: other, bytes: Message::Heads(GrownFew::of([head(other)])).encode() });
+    cluster
+        .handle(at(5), Input::Received { from: other, bytes: Message::Heads(ExtendedVec::of([head(other)])).encode() });
     assert_eq!(claims(&mut cluster), 1);
 }
 
@@ -108,7 +109,7 @@ fn new_node_holds_lease_requests_until_each_peer_sends_its_head() {
 fn status_shows_name_addresses_and_cache_size_of_a_peer() {
     let mut cluster = met();
     let head = Head { beat: 1, sequence: 3, count: 3, bytes: 7 << 30, ..head(PEER) };
-    cluster.handle(at(3), Input::Received { from: PEER, bytes: Message::Heads(GrownFew::of([head])).encode() });
+    cluster.handle(at(3), Input::Received { from: PEER, bytes: Message::Heads(ExtendedVec::of([head])).encode() });
     let clients = Some("192.0.2.9:8080".parse().unwrap());
     let status = cluster.status();
     let member = &status.members[0];
@@ -121,8 +122,8 @@ fn status_shows_name_addresses_and_cache_size_of_a_peer() {
 #[test]
 fn small_load_changes_publish_no_head() {
     let mut cluster = alone();
-    let mut beat = |seconds: u64, load, room| {
-        cluster.handle(at(seconds * 1000), Input::Load { load, room, bytes: 0 });
+    let mut beat = |seconds: u64, load, free_space| {
+        cluster.handle(at(seconds * 1000), Input::Load { load, free_space, bytes: 0 });
         cluster.handle(at(seconds * 1000 + 500), Input::Tick);
         cluster.head().beat
     };
@@ -161,7 +162,7 @@ fn node_that_has_left_produces_no_output() {
     let mut cluster = met();
     cluster.handle(at(10), Input::Leave);
     assert!(outputs(&mut cluster).iter().any(|output| matches!(output, Output::Send { to: PEER, .. })));
-    cluster.handle(at(20), Input::Claim { key: KEY, broken: None });
+    cluster.handle(at(20), Input::RequestLease { key: KEY, broken: None });
     assert_eq!((outputs(&mut cluster), cluster.poll_deadline()), (vec![], None));
 }
 
@@ -173,7 +174,7 @@ fn peer_without_hello_is_disconnected() {
     while let Some(deadline) = cluster.poll_deadline().filter(|deadline| *deadline < at(8000)) {
         cluster.handle(deadline, Input::Tick);
     }
-    assert!(outputs(&mut cluster).contains(&Output::Disconnect { peer: PEER, connection, why: Why::Silent }));
+    assert!(outputs(&mut cluster).contains(&Output::Disconnect { peer: PEER, connection, why: PeerFault::Silent }));
 }
 
 #[test]
@@ -186,7 +187,7 @@ fn own_address_is_not_dialled_again() {
     cluster.handle(at(1), Input::Connected { peer, connection, address: Some(address), dialled: true });
     let [Output::Send { frame, .. }] = &outputs(&mut cluster)[..] else { panic!("it says hello") };
     cluster.handle(at(1), Input::Received { from: peer, bytes: frame.clone() });
-    assert_eq!(outputs(&mut cluster), [Output::Disconnect { peer, connection, why: Why::Myself }]);
+    assert_eq!(outputs(&mut cluster), [Output::Disconnect { peer, connection, why: PeerFault::SelfConnection }]);
     cluster.handle(at(2), Input::Discovered { address, peer: None });
     cluster.handle(at(60_000), Input::Tick);
     assert!(!outputs(&mut cluster).contains(&Output::Dial(address)));
@@ -196,12 +197,12 @@ fn own_address_is_not_dialled_again() {
 fn earlier_time_does_not_move_the_clock_back() {
     let mut cluster = met();
     cluster.handle(at(5000), Input::Tick);
-    cluster.handle(at(10), Input::Claim { key: KEY, broken: None });
+    cluster.handle(at(10), Input::RequestLease { key: KEY, broken: None });
     assert!(cluster.poll_deadline() >= Some(at(5000)));
 }
 
 /// Returns the messages in `outputs` that are addressed to `peer`.
-fn said_to(peer: NodeId, outputs: Vec<Output>) -> Vec<Message> {
+fn messages_to(peer: NodeId, outputs: Vec<Output>) -> Vec<Message> {
     let frame = |output| match output {
         Output::Send { to, frame, .. } if to == peer => Some(frame),
         _ => None,
@@ -210,10 +211,10 @@ fn said_to(peer: NodeId, outputs: Vec<Output>) -> Vec<Message> {
 }
 
 /// Returns a key whose coordinator is `node`, which must be one of the two nodes in [`met`].
-fn at_home_at(node: NodeId) -> Key {
+fn key_coordinated_by(node: NodeId) -> Key {
     (0..=u8::MAX)
         .map(|n| Key([n; 16]))
-        .find(|key| crate::rendezvous::home(*key, [NodeId([1; 16]), PEER]) == Some(node))
+        .find(|key| crate::rendezvous::coordinator(*key, [NodeId([1; 16]), PEER]) == Some(node))
         .unwrap()
 }
 
@@ -221,26 +222,26 @@ fn at_home_at(node: NodeId) -> Key {
 fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
     let other = NodeId([8; 16]);
     let mut cluster = met();
-    let key = at_home_at(PEER);
+    let key = key_coordinated_by(PEER);
     cluster.handle(at(10), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
     assert!(outputs(&mut cluster).contains(&Output::Copy { key, from: other }));
     cluster.handle(at(11), Input::Stored(key));
     outputs(&mut cluster);
     cluster.handle(at(11), Input::Copied { key, done: true });
-    let said = said_to(PEER, outputs(&mut cluster));
-    assert_eq!(said, [Message::Ended(key, true), Message::Copied(key, true)]);
+    let output = messages_to(PEER, outputs(&mut cluster));
+    assert_eq!(output, [Message::Ended(key, true), Message::Copied(key, true)]);
     // A node that already has the object reports it too, because the requester evidently does not know.
     cluster.handle(at(12), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
-    assert_eq!(said_to(PEER, outputs(&mut cluster)), [Message::Ended(key, true), Message::Copied(key, true)]);
+    assert_eq!(messages_to(PEER, outputs(&mut cluster)), [Message::Ended(key, true), Message::Copied(key, true)]);
 
-    let mut home = met();
-    meet(&mut home, other);
-    outputs(&mut home);
-    let key = at_home_at(home.own());
-    home.handle(at(10), Input::Received { from: other, bytes: Message::Ended(key, true).encode() });
-    home.handle(at(11), Input::Received { from: PEER, bytes: Message::Claim(key, None).encode() });
-    let verdict = Message::Verdict(key, crate::message::Verdict::Follow(other));
-    assert_eq!(said_to(PEER, outputs(&mut home)), [verdict]);
+    let mut coordinator = met();
+    meet(&mut coordinator, other);
+    outputs(&mut coordinator);
+    let key = key_coordinated_by(coordinator.own());
+    coordinator.handle(at(10), Input::Received { from: other, bytes: Message::Ended(key, true).encode() });
+    coordinator.handle(at(11), Input::Received { from: PEER, bytes: Message::Claim(key, None).encode() });
+    let verdict = Message::Verdict(key, crate::message::LeaseVerdict::Follow(other));
+    assert_eq!(messages_to(PEER, outputs(&mut coordinator)), [verdict]);
 }
 
 /// Two connected nodes, and a record of all frames that the second has sent to the first.
@@ -321,11 +322,11 @@ fn replayed_messages_change_nothing() {
     let known =
         |pair: &Pair| pair.first.status().members.iter().map(|member| (member.node, member.head)).collect::<Vec<_>>();
     let before = known(&pair);
-    let said = core::mem::take(&mut pair.said);
-    let kinds: Vec<u8> = said.iter().map(|frame| frame[0]).collect();
+    let message = core::mem::take(&mut pair.said);
+    let kinds: Vec<u8> = message.iter().map(|frame| frame[0]).collect();
     // The recording includes `Hello`, `Swim`, `Heads`, `Delta` and `Page` messages.
     assert!([1, 2, 4, 6, 8].iter().all(|kind| kinds.contains(kind)), "{kinds:?}");
-    for (from, bytes) in [peer, third].into_iter().flat_map(|from| said.iter().map(move |bytes| (from, bytes))) {
+    for (from, bytes) in [peer, third].into_iter().flat_map(|from| message.iter().map(move |bytes| (from, bytes))) {
         pair.first.handle(at(pair.now), Input::Received { from, bytes: bytes.clone() });
         let wrong = |output: &Output| matches!(output, Output::Misbehaved { .. } | Output::Disconnect { .. });
         assert!(!outputs(&mut pair.first).iter().any(wrong), "{from:?} {bytes:?}");
@@ -347,7 +348,7 @@ proptest! {
         }
         let outputs = outputs(&mut cluster);
         let offences = outputs.iter().filter(|output| matches!(output, Output::Misbehaved { .. })).count();
-        let aside = outputs.iter().any(|output| matches!(output, Output::Disconnect { why: Why::PutAside, .. }));
+        let aside = outputs.iter().any(|output| matches!(output, Output::Disconnect { why: PeerFault::Banned, .. }));
         prop_assert!(offences <= 4);
         prop_assert_eq!(aside, offences == 4);
     }

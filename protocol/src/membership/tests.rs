@@ -23,7 +23,7 @@ impl Site {
         let nodes =
             (0..count).map(|number| Membership::new(contact(number, 1), Random::seeded(number as u64))).collect();
         let mut site = Self { now: Instant::default(), nodes, cut: BTreeSet::new(), bytes: 0 };
-        (1..count).for_each(|number| site.nodes[number].met(site.now, contact(0, 1)));
+        (1..count).for_each(|number| site.nodes[number].peer_connected(site.now, contact(0, 1)));
         site
     }
 
@@ -91,8 +91,8 @@ fn isolated_node_is_declared_dead_and_rejoins() {
     let returned = *site.nodes[3].own();
     (0..10).filter(|number| *number != 3).for_each(|number| {
         let other = *site.nodes[number].own();
-        site.nodes[3].met(site.now, other);
-        site.nodes[number].met(site.now, returned);
+        site.nodes[3].peer_connected(site.now, other);
+        site.nodes[number].peer_connected(site.now, returned);
     });
     site.run(Duration::from_secs(5));
     assert_eq!(site.live(), [9; 10]);
@@ -119,23 +119,23 @@ fn new_incarnation_of_a_dead_node_stays_dead() {
     let mut node = Membership::new(contact(0, 5), Random::seeded(1));
     for other in [0, 1] {
         for life in [2, 3, 4] {
-            let belief = Belief { contact: contact(other, life), refutations: 0, state: State::Down };
-            let events = node.believe(Instant::default(), [belief], true);
+            let view = MemberView { contact: contact(other, life), refutations: 0, state: State::Down };
+            let events = node.merge(Instant::default(), [view], true);
             assert!(!events.iter().any(|event| matches!(event, Event::Up(_))), "{events:?}");
         }
     }
     assert!(node.live().is_empty());
-    let alive = Belief { contact: contact(1, 5), refutations: 0, state: State::Alive };
-    node.believe(Instant::default(), [alive], true);
+    let alive = MemberView { contact: contact(1, 5), refutations: 0, state: State::Alive };
+    node.merge(Instant::default(), [alive], true);
     assert_eq!(node.live().len(), 1);
-    let moved = Belief { contact: contact(1, 6), ..alive };
-    node.believe(Instant::default(), [moved], true);
+    let moved = MemberView { contact: contact(1, 6), ..alive };
+    node.merge(Instant::default(), [moved], true);
     assert_eq!(node.live()[&contact(1, 6).node].incarnation, Incarnation(6));
     let mut fresh = Membership::new(contact(0, 5), Random::seeded(1));
-    fresh.believe(Instant::default(), [moved], true);
+    fresh.merge(Instant::default(), [moved], true);
     assert_eq!(node.sum(), fresh.sum());
-    let dead = Belief { contact: contact(1, 7), state: State::Down, ..alive };
-    node.believe(Instant::default(), [dead], true);
+    let dead = MemberView { contact: contact(1, 7), state: State::Down, ..alive };
+    node.merge(Instant::default(), [dead], true);
     assert!(node.live().is_empty());
 }
 
@@ -146,9 +146,9 @@ fn oversized_member_list_is_truncated() {
         let mut id = [7; 16];
         id[..4].copy_from_slice(&number.to_le_bytes());
         let contact = Contact { node: NodeId(id), incarnation: Incarnation(1), address: None };
-        Belief { contact, refutations: 0, state: State::Alive }
+        MemberView { contact, refutations: 0, state: State::Alive }
     });
-    node.believe(Instant::default(), lies, false);
+    node.merge(Instant::default(), lies, false);
     assert_eq!(node.live().len(), KNOWN_MAX);
 }
 
@@ -162,7 +162,7 @@ proptest::proptest! {
     #[test]
     fn corrupted_packets_do_not_panic(at: proptest::sample::Index, to: u8) {
         let (mut one, mut other) = (Membership::new(contact(0, 1), Random::seeded(1)), Membership::new(contact(1, 1), Random::seeded(2)));
-        one.met(Instant::default(), contact(1, 1));
+        one.peer_connected(Instant::default(), contact(1, 1));
         let mut packets = vec![];
         for event in one.advance(Instant::default()) {
             if let Event::Send(_, packet) = event { packets.push(packet) }
@@ -180,7 +180,7 @@ fn partition_during_an_incarnation_change_is_detected() {
     let mut site = Site::new(3);
     site.run(Duration::from_secs(5));
     site.cut.insert(0);
-    let events = site.nodes[0].live_again(site.now, contact(0, 2));
+    let events = site.nodes[0].rejoin(site.now, contact(0, 2));
     site.deliver(0, events);
     site.run(Duration::from_secs(20));
     assert_eq!(site.live(), [0, 1, 1]);

@@ -19,13 +19,13 @@ const HEAD: Head = Head {
     sequence: 5,
     count: 4,
     load: 6,
-    room: 7,
+    free_space: 7,
     draining: true,
     bytes: 500,
 };
 
-fn addresses() -> Few<SocketAddr, ADDRESSES_MAX> {
-    Few::of(["192.0.2.1:3142", "[2001:db8::1]:3142"].map(|address| address.parse().unwrap()))
+fn addresses() -> BoundedVec<SocketAddr, ADDRESSES_MAX> {
+    BoundedVec::of(["192.0.2.1:3142", "[2001:db8::1]:3142"].map(|address| address.parse().unwrap()))
 }
 
 /// Returns one message of each kind, ordered by kind number.
@@ -37,16 +37,16 @@ fn examples() -> Vec<Message> {
         state: State::Suspect,
         addresses: addresses(),
         head: Some(HEAD),
-        name: FewBytes::of(b"lab1"),
+        name: BoundedBytes::of(b"lab1"),
         client_port: 3142,
     };
-    let page = PageAnswer {
+    let page = PageResponse {
         epoch: Incarnation(300),
         sequence: 5,
         shape: Shape { page_bits: 1, buckets: 2 },
         index: 1,
-        counts: FewBytes::of(&[1, 0]),
-        remainders: FewBytes::of(&[8, 9]),
+        counts: BoundedBytes::of(&[1, 0]),
+        remainders: BoundedBytes::of(&[8, 9]),
         sum: 3,
     };
     vec![
@@ -57,44 +57,44 @@ fn examples() -> Vec<Message> {
             addresses: addresses(),
             yours: Incarnation(8),
             members: 77,
-            name: Later(FewBytes::of(b"lab1")),
-            client_port: Later(3142),
+            name: Appended(BoundedBytes::of(b"lab1")),
+            client_port: Appended(3142),
         }),
-        Message::Swim(FewBytes::of(b"swim")),
-        Message::Members(GrownFew::of([member])),
-        Message::Heads(GrownFew::of([HEAD])),
+        Message::Swim(BoundedBytes::of(b"swim")),
+        Message::Members(ExtendedVec::of([member])),
+        Message::Heads(ExtendedVec::of([HEAD])),
         Message::Pull(Incarnation(300), 5),
         Message::Delta(Delta {
             epoch: Incarnation(300),
             after: 4,
-            changes: Few::of([Change::new(258, true)]),
+            changes: BoundedVec::of([Change::new(258, true)]),
             last: 5,
         }),
         Message::PageAsk(Shape { page_bits: 1, buckets: 2 }, 1),
         Message::Page(page),
         Message::AuditAsk(1),
-        Message::Audit(Audit { epoch: Incarnation(300), sequence: 5, sums: Few::of([1, 128]) }),
+        Message::Audit(Audit { epoch: Incarnation(300), sequence: 5, sums: BoundedVec::of([1, 128]) }),
         Message::Claim(KEY, Some(NODE)),
-        Message::Verdict(KEY, Verdict::Follow(OTHER)),
-        Message::Renew(Few::of([KEY])),
+        Message::Verdict(KEY, LeaseVerdict::Follow(OTHER)),
+        Message::Renew(BoundedVec::of([KEY])),
         Message::Ended(KEY, true),
         Message::Confirm(KEY, 1000),
         Message::Freshness(KEY, Freshness::Known { version: Version([3; 16]), age: 20, by: NODE }),
         Message::Confirmed(KEY, Some(Version([3; 16])), 30),
-        Message::Demands(Few::of([Demand { key: KEY, amount: 256 }])),
+        Message::Demands(BoundedVec::of([Demand { key: KEY, amount: 256 }])),
         Message::Copy(KEY, NODE),
         Message::Copied(KEY, false),
-        Message::Tops(Tops {
-            objects: Few::of([Demand { key: KEY, amount: 512 }]),
-            names: Few::of([NameDemand { name: FewBytes::of(b"vlc"), amount: 256 }]),
+        Message::Tops(TopRequests {
+            objects: BoundedVec::of([Demand { key: KEY, amount: 512 }]),
+            names: BoundedVec::of([NameDemand { name: BoundedBytes::of(b"vlc"), amount: 256 }]),
         }),
         Message::Bye(Incarnation(9)),
-        Message::Forget(Forget {
+        Message::Forget(Purge {
             id: 300,
             age: 5,
-            cause: Cause::Purged,
-            answer: true,
-            what: What::Keys(Few::of([KEY])),
+            cause: PurgeCause::Purged,
+            response: true,
+            target: PurgeTarget::Keys(BoundedVec::of([KEY])),
         }),
         Message::Forgot(300, 2),
         Message::UsesUplink(true),
@@ -130,12 +130,12 @@ fn messages_without_appended_fields_are_decoded() {
             .into_iter()
             .filter_map(|message| match message {
                 Message::Hello(hello) => {
-                    Some(Message::Hello(Hello { name: Later::default(), client_port: Later(0), ..hello }))
+                    Some(Message::Hello(Hello { name: Appended::default(), client_port: Appended(0), ..hello }))
                 }
-                Message::Members(members) => Some(Message::Members(GrownFew::of(members.iter().map(|member| {
-                    Member { head: Some(bare), name: FewBytes::default(), client_port: 0, ..member.clone() }
+                Message::Members(members) => Some(Message::Members(ExtendedVec::of(members.iter().map(|member| {
+                    Member { head: Some(bare), name: BoundedBytes::default(), client_port: 0, ..member.clone() }
                 })))),
-                Message::Heads(_) => Some(Message::Heads(GrownFew::of([bare]))),
+                Message::Heads(_) => Some(Message::Heads(ExtendedVec::of([bare]))),
                 _ => None,
             })
             .collect();
@@ -188,7 +188,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
         sequence: u64::MAX,
         count: u64::MAX,
         load: 255,
-        room: 255,
+        free_space: 255,
         draining: true,
         bytes: u64::MAX,
     };
@@ -197,18 +197,18 @@ fn longest_message_of_each_kind_fits_its_limit() {
         incarnation: Incarnation::MAX,
         refutations: u16::MAX,
         state: State::Down,
-        addresses: Few::of([v6; 4]),
+        addresses: BoundedVec::of([v6; 4]),
         head: Some(head),
-        name: FewBytes::of(&[b'n'; NODE_NAME_MAX]),
+        name: BoundedBytes::of(&[b'n'; NODE_NAME_MAX]),
         client_port: u16::MAX,
     };
-    let page = PageAnswer {
+    let page = PageResponse {
         epoch: Incarnation::MAX,
         sequence: u64::MAX,
         shape: Shape { page_bits: 8, buckets: 4096 },
         index: 255,
-        counts: FewBytes::of(&[255; 4096]),
-        remainders: FewBytes::of(&[255; REMAINDERS_MAX]),
+        counts: BoundedBytes::of(&[255; 4096]),
+        remainders: BoundedBytes::of(&[255; REMAINDERS_MAX]),
         sum: u64::MAX,
     };
     let demand = Demand { key: KEY, amount: u32::MAX };
@@ -217,16 +217,16 @@ fn longest_message_of_each_kind_fits_its_limit() {
             version: 1,
             oldest: 1,
             incarnation: Incarnation::MAX,
-            addresses: Few::of([v6; 4]),
+            addresses: BoundedVec::of([v6; 4]),
             yours: Incarnation::MAX,
             members: u64::MAX,
-            name: Later(FewBytes::of(&[b'n'; NODE_NAME_MAX])),
-            client_port: Later(u16::MAX),
+            name: Appended(BoundedBytes::of(&[b'n'; NODE_NAME_MAX])),
+            client_port: Appended(u16::MAX),
         }),
-        Message::Swim(FewBytes::of(&[255; SWIM_MAX])),
-        Message::Members(GrownFew::of(vec![member; MEMBERS_SENT])),
+        Message::Swim(BoundedBytes::of(&[255; SWIM_MAX])),
+        Message::Members(ExtendedVec::of(vec![member; MEMBERS_SENT])),
         // Epochs are wall-clock milliseconds. Datagrams are sized for realistic values, not for the maximum.
-        Message::Heads(GrownFew::of(vec![
+        Message::Heads(ExtendedVec::of(vec![
             Head {
                 epoch: Incarnation(1 << 42),
                 count: 1 << 24,
@@ -239,23 +239,26 @@ fn longest_message_of_each_kind_fits_its_limit() {
         Message::Delta(Delta {
             epoch: Incarnation::MAX,
             after: u64::MAX,
-            changes: Few::of(vec![Change::new(1, true); CHANGES_MAX]),
+            changes: BoundedVec::of(vec![Change::new(1, true); CHANGES_MAX]),
             last: u64::MAX,
         }),
         Message::Page(page),
-        Message::Audit(Audit { epoch: Incarnation::MAX, sequence: u64::MAX, sums: Few::of([u64::MAX; 256]) }),
-        Message::Renew(Few::of([KEY; KEYS_MAX])),
-        Message::Demands(Few::of([demand; DEMANDS_MAX])),
-        Message::Tops(Tops {
-            objects: Few::of([demand; TOPS_MAX]),
-            names: Few::of(vec![NameDemand { name: FewBytes::of(&[b'n'; NAME_MAX]), amount: u32::MAX }; TOPS_MAX]),
+        Message::Audit(Audit { epoch: Incarnation::MAX, sequence: u64::MAX, sums: BoundedVec::of([u64::MAX; 256]) }),
+        Message::Renew(BoundedVec::of([KEY; KEYS_MAX])),
+        Message::Demands(BoundedVec::of([demand; DEMANDS_MAX])),
+        Message::Tops(TopRequests {
+            objects: BoundedVec::of([demand; TOPS_MAX]),
+            names: BoundedVec::of(vec![
+                NameDemand { name: BoundedBytes::of(&[b'n'; NAME_MAX]), amount: u32::MAX };
+                TOPS_MAX
+            ]),
         }),
-        Message::Forget(Forget {
+        Message::Forget(Purge {
             id: u64::MAX,
             age: u64::MAX,
-            cause: Cause::Purged,
-            answer: true,
-            what: What::Below(FewBytes::of(&[b'u'; BELOW_MAX])),
+            cause: PurgeCause::Purged,
+            response: true,
+            target: PurgeTarget::Below(BoundedBytes::of(&[b'u'; PREFIX_MAX])),
         }),
         Message::Forgot(u64::MAX, u64::MAX),
         Message::UsesUplink(true),

@@ -1,4 +1,4 @@
-//! Tests of `Sources` in virtual time, with peers that are slow, stall or fail.
+//! Tests of `RangeScheduler` in virtual time, with peers that are slow, stall or fail.
 
 use std::vec;
 
@@ -23,7 +23,7 @@ fn at(millis: u64) -> Instant {
     Instant::from_micros(millis * 1000)
 }
 
-fn all(machine: &mut Sources, now: Instant) -> Vec<Action> {
+fn all(machine: &mut RangeScheduler, now: Instant) -> Vec<Action> {
     let mut actions = Vec::new();
     while let Some(action) = machine.poll(now) {
         actions.push(action);
@@ -32,14 +32,14 @@ fn all(machine: &mut Sources, now: Instant) -> Vec<Action> {
     actions
 }
 
-fn ask(request: u32, number: u8, bytes: Range<u64>) -> Action {
-    Action::Ask { request: RequestId(request), peer: peer(number), bytes }
+fn request_action(request: u32, number: u8, bytes: Range<u64>) -> Action {
+    Action::Request { request: RequestId(request), peer: peer(number), bytes }
 }
 
 #[test]
 fn fast_peer_serves_the_whole_object() {
-    let mut machine = Sources::new(Some(0..MIB), sources(3));
-    assert_eq!(all(&mut machine, at(0)), [ask(0, 0, 0..MIB)]);
+    let mut machine = RangeScheduler::new(Some(0..MIB), sources(3));
+    assert_eq!(all(&mut machine, at(0)), [request_action(0, 0, 0..MIB)]);
     for group in 0..MIB / GROUP {
         let now = at(group * 10);
         machine.arrived(now, RequestId(0), group * GROUP..(group + 1) * GROUP);
@@ -51,58 +51,58 @@ fn fast_peer_serves_the_whole_object() {
 
 #[test]
 fn second_peer_takes_half_of_a_slow_request() {
-    let mut machine = Sources::new(Some(5..100 * MIB), sources(3));
-    assert_eq!(all(&mut machine, at(0)), [ask(0, 0, 5..100 * MIB)]);
+    let mut machine = RangeScheduler::new(Some(5..100 * MIB), sources(3));
+    assert_eq!(all(&mut machine, at(0)), [request_action(0, 0, 5..100 * MIB)]);
     machine.arrived(at(100), RequestId(0), 5..GROUP);
     assert_eq!(all(&mut machine, at(100)), [], "not measured yet");
     machine.arrived(at(250), RequestId(0), GROUP..20 * GROUP);
     let middle = (20 * GROUP + 100 * MIB) / 2;
-    assert_eq!(all(&mut machine, at(250)), [ask(1, 1, middle.next_multiple_of(GROUP)..100 * MIB)]);
+    assert_eq!(all(&mut machine, at(250)), [request_action(1, 1, middle.next_multiple_of(GROUP)..100 * MIB)]);
     // The first peer finishes its half, and its request is cancelled before it runs into the second half.
     machine.arrived(at(300), RequestId(0), 20 * GROUP..middle.next_multiple_of(GROUP));
-    assert_eq!(all(&mut machine, at(300)), [Action::CallOff(RequestId(0))]);
+    assert_eq!(all(&mut machine, at(300)), [Action::Cancel(RequestId(0))]);
 }
 
 #[test]
 fn stalled_request_is_hedged_and_the_first_to_deliver_wins() {
     for first_speaks in [true, false] {
-        let mut machine = Sources::new(Some(0..MIB), sources(2));
+        let mut machine = RangeScheduler::new(Some(0..MIB), sources(2));
         all(&mut machine, at(0));
         machine.arrived(at(10), RequestId(0), 0..GROUP);
         assert_eq!(all(&mut machine, at(209)), []);
         assert_eq!(machine.deadline(at(209)), Some(at(210)));
-        assert_eq!(all(&mut machine, at(210)), [ask(1, 1, GROUP..MIB)]);
+        assert_eq!(all(&mut machine, at(210)), [request_action(1, 1, GROUP..MIB)]);
         assert_eq!(all(&mut machine, at(211)), []);
         let (speaks, other) = if first_speaks { (0, 1) } else { (1, 0) };
         machine.arrived(at(220), RequestId(speaks), GROUP..2 * GROUP);
-        assert_eq!(all(&mut machine, at(220)), [Action::CallOff(RequestId(other))]);
+        assert_eq!(all(&mut machine, at(220)), [Action::Cancel(RequestId(other))]);
     }
 }
 
 #[test]
 fn slow_last_group_is_requested_from_another_peer() {
-    let mut machine = Sources::new(Some(0..GROUP), sources(2));
+    let mut machine = RangeScheduler::new(Some(0..GROUP), sources(2));
     all(&mut machine, at(0));
     for step in 1..3u64 {
         machine.arrived(at(step * 100), RequestId(0), step - 1..step);
         assert_eq!(all(&mut machine, at(step * 100)), []);
     }
     machine.arrived(at(300), RequestId(0), 2..3);
-    assert_eq!(all(&mut machine, at(300)), [ask(1, 1, 3..GROUP)]);
+    assert_eq!(all(&mut machine, at(300)), [request_action(1, 1, 3..GROUP)]);
     machine.arrived(at(310), RequestId(0), 3..4);
     assert_eq!(all(&mut machine, at(310)), [], "it crawls on, which is no reason to call off the other");
     machine.arrived(at(320), RequestId(1), 3..GROUP);
-    assert_eq!(all(&mut machine, at(320)), [Action::CallOff(RequestId(0))]);
+    assert_eq!(all(&mut machine, at(320)), [Action::Cancel(RequestId(0))]);
     assert!(machine.missing().is_empty());
 }
 
 #[test]
 fn failed_request_resumes_on_the_next_peer_until_none_is_left() {
-    let mut machine = Sources::new(Some(0..MIB), sources(2));
+    let mut machine = RangeScheduler::new(Some(0..MIB), sources(2));
     all(&mut machine, at(0));
     machine.arrived(at(10), RequestId(0), 0..3 * GROUP);
     machine.failed(RequestId(0));
-    assert_eq!(all(&mut machine, at(10)), [ask(1, 1, 3 * GROUP..MIB)]);
+    assert_eq!(all(&mut machine, at(10)), [request_action(1, 1, 3 * GROUP..MIB)]);
     assert!(!machine.is_exhausted());
     machine.failed(RequestId(1));
     assert_eq!(all(&mut machine, at(20)), []);
@@ -113,42 +113,46 @@ fn failed_request_resumes_on_the_next_peer_until_none_is_left() {
 #[test]
 fn disjoint_ranges_are_requested_sequentially() {
     let parts = [0..GROUP, 4 * GROUP..5 * GROUP];
-    let mut machine = Sources::new(parts.clone(), sources(2));
-    assert_eq!(all(&mut machine, at(0)), [ask(0, 0, parts[0].clone())]);
+    let mut machine = RangeScheduler::new(parts.clone(), sources(2));
+    assert_eq!(all(&mut machine, at(0)), [request_action(0, 0, parts[0].clone())]);
     machine.arrived(at(1), RequestId(0), parts[0].clone());
-    assert_eq!(all(&mut machine, at(1)), [ask(1, 0, parts[1].clone())], "of the one that is known to be good");
-    assert!(Sources::new([], sources(1)).missing().is_empty());
+    assert_eq!(
+        all(&mut machine, at(1)),
+        [request_action(1, 0, parts[1].clone())],
+        "of the one that is known to be good"
+    );
+    assert!(RangeScheduler::new([], sources(1)).missing().is_empty());
 }
 
 #[test]
 fn bytes_obtained_elsewhere_are_not_requested() {
-    let mut machine = Sources::new(Some(0..100 * GROUP), sources(1));
-    assert_eq!(all(&mut machine, at(0)), [ask(0, 0, 0..100 * GROUP)]);
-    machine.elsewhere(&(10 * GROUP..50 * GROUP));
-    machine.elsewhere(&(51 * GROUP..53 * GROUP));
+    let mut machine = RangeScheduler::new(Some(0..100 * GROUP), sources(1));
+    assert_eq!(all(&mut machine, at(0)), [request_action(0, 0, 0..100 * GROUP)]);
+    machine.covered_elsewhere(&(10 * GROUP..50 * GROUP));
+    machine.covered_elsewhere(&(51 * GROUP..53 * GROUP));
     assert_eq!(all(&mut machine, at(1)), [], "that is far ahead");
     machine.arrived(at(2), RequestId(0), 0..10 * GROUP);
-    let anew = [Action::CallOff(RequestId(0)), ask(1, 0, 50 * GROUP..51 * GROUP)];
+    let anew = [Action::Cancel(RequestId(0)), request_action(1, 0, 50 * GROUP..51 * GROUP)];
     assert_eq!(all(&mut machine, at(2)), anew);
     machine.arrived(at(3), RequestId(1), 50 * GROUP..51 * GROUP);
-    assert_eq!(all(&mut machine, at(3)), [ask(2, 0, 53 * GROUP..100 * GROUP)]);
-    machine.elsewhere(&(0..100 * GROUP));
-    assert_eq!(all(&mut machine, at(4)), [Action::CallOff(RequestId(2))]);
+    assert_eq!(all(&mut machine, at(3)), [request_action(2, 0, 53 * GROUP..100 * GROUP)]);
+    machine.covered_elsewhere(&(0..100 * GROUP));
+    assert_eq!(all(&mut machine, at(4)), [Action::Cancel(RequestId(2))]);
     assert!(machine.missing().is_empty() && !machine.is_exhausted());
 }
 
 #[test]
 fn source_added_later_helps_a_slow_request() {
-    let mut machine = Sources::new(Some(0..100 * MIB), sources(1));
+    let mut machine = RangeScheduler::new(Some(0..100 * MIB), sources(1));
     all(&mut machine, at(0));
     machine.arrived(at(100), RequestId(0), 0..GROUP);
     assert!(!machine.is_short_of_peers(), "not measured yet");
     machine.arrived(at(250), RequestId(0), GROUP..2 * GROUP);
     assert!(machine.is_short_of_peers());
-    sources(2).into_iter().for_each(|source| machine.also(source));
+    sources(2).into_iter().for_each(|source| machine.add_peer(source));
     assert!(!machine.is_short_of_peers());
     let actions = all(&mut machine, at(250));
-    assert!(matches!(&actions[..], [Action::Ask { peer: whom, .. }] if *whom == peer(1)), "{actions:?}");
+    assert!(matches!(&actions[..], [Action::Request { peer: whom, .. }] if *whom == peer(1)), "{actions:?}");
 }
 
 /// The behaviour of a simulated peer for every request.
@@ -179,18 +183,18 @@ struct Ran {
 }
 
 fn run(conducts: &[Conduct], size: u64) -> Ran {
-    let mut machine = Sources::new(Some(0..size), sources(u8::try_from(conducts.len()).unwrap()));
+    let mut machine = RangeScheduler::new(Some(0..size), sources(u8::try_from(conducts.len()).unwrap()));
     let mut sending: Vec<Sending> = Vec::new();
     let mut sent = vec![0; conducts.len()];
     let mut received = 0;
     for now in 0..10_000_000u64 {
         for action in all(&mut machine, at(now)) {
             match action {
-                Action::CallOff(id) => {
+                Action::Cancel(id) => {
                     assert!(sending.iter().any(|each| each.id == id), "{id:?} is called off twice, or was over");
                     sending.retain(|each| each.id != id);
                 }
-                Action::Ask { request, peer, bytes } => {
+                Action::Request { request, peer, bytes } => {
                     let peer = usize::from(peer.0[0]);
                     assert!(sending.iter().all(|each| each.peer != peer), "one request a peer");
                     assert!(!bytes.is_empty() && bytes.end <= size);
@@ -207,15 +211,15 @@ fn run(conducts: &[Conduct], size: u64) -> Ran {
         assert!(!sending.is_empty(), "somebody could be asked, and nobody is");
         let mut gone = Vec::new();
         for each in &mut sending {
-            let conduct = &conducts[each.peer];
-            if sent[each.peer] >= conduct.fails_after || at(now).since(at(each.last)) >= GIVEN_UP {
+            let stats = &conducts[each.peer];
+            if sent[each.peer] >= stats.fails_after || at(now).since(at(each.last)) >= GIVEN_UP {
                 gone.push(each.id);
                 continue;
             }
-            if now < each.begins || conduct.silence.contains(&now) {
+            if now < each.begins || stats.silence.contains(&now) {
                 continue;
             }
-            let end = (each.left.start + conduct.bytes).min(each.left.end);
+            let end = (each.left.start + stats.bytes).min(each.left.end);
             machine.arrived(at(now), each.id, each.left.start..end);
             sent[each.peer] += end - each.left.start;
             received += end - each.left.start;

@@ -12,37 +12,37 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn get() -> Get {
-    Get {
+fn get() -> GetRequest {
+    GetRequest {
         key: Key(*b"key for examples"),
         known: Some([7; 32]),
         want: Want::Content,
         list: true,
-        spans: Few::of([Span { start: 1, end: 300 }]),
+        spans: BoundedVec::of([Span { start: 1, end: 300 }]),
     }
 }
 
 fn description() -> Description {
     Description {
         status: 200,
-        fields: Few::of(Field::new(b"etag", b"\"1\"")),
+        headers: BoundedVec::of(HttpHeader::new(b"etag", b"\"1\"")),
         class: 1,
-        digest: Some(Digest { algorithm: 2, bytes: FewBytes::of(&[9; 3]) }),
-        name: FewBytes::of(b"a:b"),
+        digest: Some(Digest { algorithm: 2, bytes: BoundedBytes::of(&[9; 3]) }),
+        name: BoundedBytes::of(b"a:b"),
     }
 }
 
-fn answers() -> Vec<Answer> {
+fn responses() -> Vec<ResponseFrame> {
     let finished =
-        Finished { description: description(), object: [8; 32], size: 70_000, stored_age: 5, confirmed_age: 4 };
+        FinishedObject { description: description(), object: [8; 32], size: 70_000, stored_age: 5, confirmed_age: 4 };
     vec![
-        Answer::Finished(finished),
-        Answer::Growing(Growing { description: description(), total: Some(70_000) }),
-        Answer::NotHere,
-        Answer::Busy,
-        Answer::Piece(vec![1, 2, 3]),
-        Answer::Complete(Some(([8; 32], 300))),
-        Answer::BrokenOff,
+        ResponseFrame::Finished(finished),
+        ResponseFrame::Growing(GrowingObject { description: description(), total: Some(70_000) }),
+        ResponseFrame::NotHere,
+        ResponseFrame::Busy,
+        ResponseFrame::Piece(vec![1, 2, 3]),
+        ResponseFrame::Complete(Some(([8; 32], 300))),
+        ResponseFrame::BrokenOff,
     ]
 }
 
@@ -61,32 +61,32 @@ fn encoding_matches_the_golden_bytes() {
         format!("072301{eights}ac02"),
         "0800".into(),
     ];
-    for (answer, golden) in answers().iter().zip(golden) {
-        assert_eq!(hex(&answer.encode().unwrap()), golden, "{answer:?}");
+    for (response, golden) in responses().iter().zip(golden) {
+        assert_eq!(hex(&response.encode().unwrap()), golden, "{response:?}");
     }
 }
 
 #[test]
 fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
-    assert_eq!(Get::decode(&get().encode()), Ok(Some(get())));
-    for answer in answers() {
-        let bytes = answer.encode().unwrap();
-        assert_eq!(Answer::decode(&bytes), Ok(Some(answer.clone())));
-        if !matches!(answer, Answer::Piece(_)) {
+    assert_eq!(GetRequest::decode(&get().encode()), Ok(Some(get())));
+    for response in responses() {
+        let bytes = response.encode().unwrap();
+        assert_eq!(ResponseFrame::decode(&bytes), Ok(Some(response.clone())));
+        if !matches!(response, ResponseFrame::Piece(_)) {
             let (kind, body, _) = split(&bytes).unwrap();
             let later = [body, &[1, 2, 3]].concat();
-            assert_eq!(Answer::decode(&frame(kind, &later)), Ok(Some(answer)));
+            assert_eq!(ResponseFrame::decode(&frame(kind, &later)), Ok(Some(response)));
         }
     }
-    assert_eq!(Answer::decode(&frame(99, b"later")), Ok(None));
-    assert_eq!(Get::decode(&frame(99, b"later")), Ok(None));
+    assert_eq!(ResponseFrame::decode(&frame(99, b"later")), Ok(None));
+    assert_eq!(GetRequest::decode(&frame(99, b"later")), Ok(None));
 }
 
 #[test]
 fn a_piece_can_be_sent_without_a_copy() {
     for length in [0, 1, 127, 128, 16_383, 16_384, PIECE_MAX] {
         let (piece, head) = (vec![7; length], piece_head(length));
-        assert_eq!(Answer::Piece(piece.clone()).encode(), Ok([&head, &piece[..]].concat()), "{length}");
+        assert_eq!(ResponseFrame::Piece(piece.clone()).encode(), Ok([&head, &piece[..]].concat()), "{length}");
         assert!(is_piece(head[0]));
     }
     assert!(!is_piece(kind::COMPLETE));
@@ -94,25 +94,25 @@ fn a_piece_can_be_sent_without_a_copy() {
 
 #[test]
 fn values_over_their_limits_are_refused() {
-    assert_eq!(Get::decode(&frame(GET, &[0; GET_MAX + 1])), Err(WireError::TooLong));
-    assert_eq!(Answer::decode(&frame(kind::FINISHED, &[0; HEAD_MAX + 1])), Err(WireError::TooLong));
-    assert_eq!(Answer::Piece(vec![0; PIECE_MAX + 1]).encode(), Err(WireError::TooLong));
-    assert_eq!(Field::new(&[b'a'; FIELD_NAME_MAX + 1], b""), None);
-    assert_eq!(Field::new(b"a", &[b'a'; FIELD_VALUE_MAX + 1]), None);
-    let long = Field::new(b"a", &[b'a'; FIELD_VALUE_MAX]).unwrap();
-    let description = Description { fields: Few::of(vec![long; 6]), ..description() };
-    assert_eq!(Answer::Growing(Growing { description, total: None }).encode(), Err(WireError::TooLong));
+    assert_eq!(GetRequest::decode(&frame(GET, &[0; GET_MAX + 1])), Err(WireError::TooLong));
+    assert_eq!(ResponseFrame::decode(&frame(kind::FINISHED, &[0; HEAD_MAX + 1])), Err(WireError::TooLong));
+    assert_eq!(ResponseFrame::Piece(vec![0; PIECE_MAX + 1]).encode(), Err(WireError::TooLong));
+    assert_eq!(HttpHeader::new(&[b'a'; HEADER_NAME_MAX + 1], b""), None);
+    assert_eq!(HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX + 1]), None);
+    let long = HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX]).unwrap();
+    let description = Description { headers: BoundedVec::of(vec![long; 6]), ..description() };
+    assert_eq!(ResponseFrame::Growing(GrowingObject { description, total: None }).encode(), Err(WireError::TooLong));
     for total in [OBJECT_MAX + 1, u64::MAX] {
-        let growing = Growing { description: self::description(), total: Some(total) };
-        assert_eq!(Answer::decode(&Answer::Growing(growing).encode().unwrap()), Err(WireError::TooLong));
+        let growing = GrowingObject { description: self::description(), total: Some(total) };
+        assert_eq!(ResponseFrame::decode(&ResponseFrame::Growing(growing).encode().unwrap()), Err(WireError::TooLong));
     }
 }
 
 #[test]
 fn the_longest_request_is_within_its_bound() {
-    let spans = Few::of([Span { start: u64::MAX, end: u64::MAX }; SPANS_MAX]);
-    let get = Get { spans, ..get() };
-    assert_eq!(Get::decode(&get.encode()), Ok(Some(get)));
+    let spans = BoundedVec::of([Span { start: u64::MAX, end: u64::MAX }; SPANS_MAX]);
+    let get = GetRequest { spans, ..get() };
+    assert_eq!(GetRequest::decode(&get.encode()), Ok(Some(get)));
 }
 
 fn near_a_group() -> impl Strategy<Value = u64> {
@@ -122,9 +122,9 @@ fn near_a_group() -> impl Strategy<Value = u64> {
 proptest! {
     #[test]
     fn no_bytes_panic(bytes: Vec<u8>, kind in 0u8..12, body: Vec<u8>) {
-        let _ = (Get::decode(&bytes), Answer::decode(&bytes));
+        let _ = (GetRequest::decode(&bytes), ResponseFrame::decode(&bytes));
         let framed = frame(kind, &body);
-        let _ = (Get::decode(&framed), Answer::decode(&framed));
+        let _ = (GetRequest::decode(&framed), ResponseFrame::decode(&framed));
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use imirror_protocol::{Input, Key};
 
-use super::{LIMIT, MB, Outcome, Story, key};
-use crate::{Laws, World};
+use super::{LIMIT, MB, Outcome, ScenarioRun, key};
+use crate::{NetworkModel, World};
 
 /// The number of objects that a draining daemon offers at the same time.
 const OFFERED_MAX: usize = 32;
@@ -16,38 +16,37 @@ const PASSES: usize = 5;
 /// Drains and removes half of the nodes (at most ten), one at a time, while clients request both cached and new
 /// objects.
 pub fn drain(nodes: usize, seed: u64) -> Outcome {
-    let mut story = Story::started("drain", nodes, seed, Laws::default());
+    let mut run = ScenarioRun::started("drain", nodes, seed, NetworkModel::default());
     let leavers = nodes.div_ceil(2).min(10);
     let keys: Vec<Key> = (0..8 * leavers as u64).map(key).collect();
     for (number, wanted) in keys.iter().enumerate() {
-        story.world.publish(*wanted, MB);
-        story.world.put(number % leavers, *wanted);
+        run.world.publish(*wanted, MB);
+        run.world.put(number % leavers, *wanted);
         // Every fourth object has its only other copy on a node that also leaves.
         if number % 4 == 0 {
-            story.world.put((number + 1) % leavers, *wanted);
+            run.world.put((number + 1) % leavers, *wanted);
         }
     }
-    story.world.run(Duration::from_secs(3));
+    run.world.run(Duration::from_secs(3));
     for node in 0..leavers {
         // These clients are still using the node when the drain starts.
         (0..3).for_each(|_| {
-            let wanted = story.any_of(&keys);
-            story.world.request(node, wanted);
+            let wanted = run.any_of(&keys);
+            run.world.request(node, wanted);
         });
-        story.world.feed(node, Input::Drain(true));
+        run.world.feed(node, Input::Drain(true));
         // Let the drain announcement arrive. While it is in flight, two coordinators can grant a lease for the same
         // key.
-        story.world.run(Duration::from_millis(1));
-        story.hand_over(node, &keys);
-        story.expect("end of the leaver's own downloads", LIMIT, |world| world.data.is_quiet_at(node));
-        story.world.leave(node);
+        run.world.run(Duration::from_millis(1));
+        run.hand_over(node, &keys);
+        run.expect("end of the leaver's own downloads", LIMIT, |world| world.data.is_idle_at(node));
+        run.world.leave(node);
     }
-    story.expect("end of downloads", LIMIT, |world| world.data.is_quiet());
-    let lost =
-        keys.iter().filter(|key| story.world.data.holders_among(**key, &story.world.running()).is_empty()).count();
-    let fetched = keys.iter().filter(|key| story.world.data.upstream_fetches.contains_key(key)).count();
-    let twice = story.world.data.upstream_fetches.values().filter(|count| **count > 1).count();
-    let retries = story.world.data.retries;
+    run.expect("end of downloads", LIMIT, |world| world.data.is_idle());
+    let lost = keys.iter().filter(|key| run.world.data.holders_among(**key, &run.world.running()).is_empty()).count();
+    let fetched = keys.iter().filter(|key| run.world.data.upstream_fetches.contains_key(key)).count();
+    let twice = run.world.data.upstream_fetches.values().filter(|count| **count > 1).count();
+    let retries = run.world.data.retries;
     for (count, what) in [
         (lost, "objects were lost"),
         (fetched, "objects that somebody had were fetched from upstream"),
@@ -55,63 +54,64 @@ pub fn drain(nodes: usize, seed: u64) -> Outcome {
         (retries as usize, "clients had to turn to another node"),
     ] {
         if count > 0 {
-            story.outcome.wrongs.push(format!("{count} {what}"));
+            run.outcome.wrongs.push(format!("{count} {what}"));
         }
     }
-    story.fetches_per_object();
-    story.end()
+    run.fetches_per_object();
+    run.end()
 }
 
 /// Permanently crashes a busy node that has popular objects and the only copies of other objects.
 pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
     const LOST: usize = 0;
-    let mut story = Story::started("loss and repair", nodes, seed, Laws::default());
+    let mut run = ScenarioRun::started("loss and repair", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..15).map(key).collect();
     let (popular, sole) = keys.split_at(5);
     for wanted in &keys {
-        story.world.publish(*wanted, MB);
-        story.world.put(LOST, *wanted);
+        run.world.publish(*wanted, MB);
+        run.world.put(LOST, *wanted);
     }
-    story.world.run(Duration::from_secs(3));
+    run.world.run(Duration::from_secs(3));
     for round in 0..25 {
-        popular.iter().for_each(|wanted| story.client_asks(*wanted));
+        popular.iter().for_each(|wanted| run.send_client_request(*wanted));
         // Spread the requests over time, because a burst within one second would not exercise the decay of the
         // counters.
-        story.world.run(Duration::from_millis(if round % 5 == 4 { 4000 } else { 500 }));
+        run.world.run(Duration::from_millis(if round % 5 == 4 { 4000 } else { 500 }));
     }
     let copies = |world: &World, wanted: &Key| world.data.holders_among(*wanted, &world.running()).len();
-    story.expect("second copies", LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
+    run.expect("second copies", LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
 
-    keys.iter().for_each(|wanted| story.world.request(LOST, *wanted));
-    story.client_asks(sole[0]);
-    story.world.run(Duration::from_millis(3));
-    story.world.crash(LOST);
+    keys.iter().for_each(|wanted| run.world.request(LOST, *wanted));
+    run.send_client_request(sole[0]);
+    run.world.run(Duration::from_millis(3));
+    run.world.crash(LOST);
     // Some nodes discover the crash through a failed request, and others learn of it before they send one.
     let (soon, late) = sole.split_at(sole.len() / 2);
-    (0..3).for_each(|_| soon.iter().chain(popular).for_each(|wanted| story.client_asks(*wanted)));
-    let took = story.expect("repair", LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
-    (0..3).for_each(|_| late.iter().chain(popular).for_each(|wanted| story.client_asks(*wanted)));
-    story.figure("copies made again s", took.as_secs_f64());
-    story.expect("end of downloads", LIMIT, |world| world.data.is_quiet());
-    let fetches = |key: &Key| story.world.data.upstream_fetches.get(key).copied().unwrap_or(0);
+    (0..3).for_each(|_| soon.iter().chain(popular).for_each(|wanted| run.send_client_request(*wanted)));
+    let took = run.expect("repair", LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
+    (0..3).for_each(|_| late.iter().chain(popular).for_each(|wanted| run.send_client_request(*wanted)));
+    run.record_measurement("copies made again s", took.as_secs_f64());
+    run.expect("end of downloads", LIMIT, |world| world.data.is_idle());
+    let fetches = |key: &Key| run.world.data.upstream_fetches.get(key).copied().unwrap_or(0);
     let (again, anew): (u64, u64) = (popular.iter().map(fetches).sum(), sole.iter().map(fetches).sum());
     let twice = sole.iter().filter(|key| fetches(key) > 1).count();
-    story.figure("upstream fetches per popular object", again as f64 / popular.len() as f64);
-    story.figure("upstream fetches per sole object", anew as f64 / sole.len() as f64);
+    run.record_measurement("upstream fetches per popular object", again as f64 / popular.len() as f64);
+    run.record_measurement("upstream fetches per sole object", anew as f64 / sole.len() as f64);
     if again > 0 {
-        story.outcome.wrongs.push(format!("upstream sent {again} objects of which there were copies"));
+        run.outcome.wrongs.push(format!("upstream sent {again} objects of which there were copies"));
     }
     if twice > 0 {
-        story.outcome.wrongs.push(format!("{twice} lost objects were fetched more than once"));
+        run.outcome.wrongs.push(format!("{twice} lost objects were fetched more than once"));
     }
-    story.end()
+    run.end()
 }
 
-impl Story {
+impl ScenarioRun {
     /// Offers a node's objects until other nodes have all of them, while clients keep sending requests.
     fn hand_over(&mut self, node: usize, keys: &[Key]) {
         for pass in 0..PASSES {
-            let left: Vec<Key> = self.world.data.stored_at(node).filter(|key| !self.is_elsewhere(node, *key)).collect();
+            let left: Vec<Key> =
+                self.world.data.stored_at(node).filter(|key| !self.has_copy_elsewhere(node, *key)).collect();
             if left.is_empty() {
                 return;
             }
@@ -119,12 +119,12 @@ impl Story {
                 let answered = self.world.data.handovers.len() + some.len();
                 for offered in some {
                     let wanted = self.any_of(keys);
-                    self.client_asks(wanted);
+                    self.send_client_request(wanted);
                     self.world.feed(node, Input::Offer(*offered));
                 }
                 let new = key(1_000_000 + (node * 1000 + pass * 100 + number) as u64);
                 self.world.publish(new, MB);
-                (0..3).for_each(|_| self.client_asks(new));
+                (0..3).for_each(|_| self.send_client_request(new));
                 self.expect("answers to offers", LIMIT, |world| world.data.handovers.len() >= answered);
             }
             // One second is enough for all nodes to learn of the new copies.
@@ -133,12 +133,12 @@ impl Story {
     }
 
     /// Returns whether `node` knows of a copy of `key` on a node that is not draining.
-    fn is_elsewhere(&self, node: usize, key: Key) -> bool {
+    fn has_copy_elsewhere(&self, node: usize, key: Key) -> bool {
         self.world.nodes[node].cluster.as_ref().is_some_and(|cluster| cluster.copies_elsewhere(key) > 0)
     }
 
     /// Sends a client request to the first node in the list that a random node provides.
-    fn client_asks(&mut self, wanted: Key) {
+    fn send_client_request(&mut self, wanted: Key) {
         let seed = self.rng.next();
         let Some(first) = self.any_running() else { return };
         let list = self.world.nodes[first].cluster.as_ref().map(|cluster| cluster.nodes_by_load(seed));

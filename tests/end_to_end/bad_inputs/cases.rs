@@ -12,7 +12,7 @@ pub(super) struct Case {
     _group: String,
     pub(super) from: Side,
     #[serde(rename = "where")]
-    pub(super) place: Place,
+    pub(super) place: Applicability,
     /// The script to send, with one character for each byte. `Macros` defines placeholders such as `{BASE}` and
     /// `{HOST}`. The `script` module describes the commands between `<<` and `>>`, except for `<<NEXT>>`, which starts
     /// the next connection.
@@ -43,7 +43,7 @@ pub(super) enum Side {
 /// The request forms to which a case applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Place {
+pub(super) enum Applicability {
     Everywhere,
     /// The request target is an absolute URL.
     Forward,

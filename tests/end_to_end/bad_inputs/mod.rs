@@ -2,24 +2,24 @@
 //! Each test has its own network namespace, with listeners on addresses that the node must never contact.
 
 mod cases;
-mod judge;
 mod mutations;
 mod origin;
 mod player;
 mod script;
+mod verdict;
 
 use std::net::TcpListener;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use imirror_tests::netns::on_loopback_alone;
+use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::Node;
 
-use cases::{Case, Macros, Place, Side};
-use judge::Course;
+use cases::{Applicability, Case, Macros, Side};
 use origin::Origin;
-use player::Patience;
+use player::Timeouts;
+use verdict::Transcript;
 
 /// The number of cases that run concurrently.
 const PLAYERS: usize = 12;
@@ -32,7 +32,7 @@ const PACKAGE: &str = "/pool/a_1.0_amd64.deb";
 
 /// The form in which requests are sent to the node.
 #[derive(Debug, Clone, Copy)]
-enum Way {
+enum AccessMode {
     /// The request target is an absolute URL.
     Forward,
     /// The request target is `/HOST/path`.
@@ -41,40 +41,54 @@ enum Way {
 
 #[test]
 fn proxy_handles_bad_input_on_plain_paths() {
-    in_a_namespace(|| play(&[(Way::Forward, "")], &|place| matches!(place, Place::Everywhere | Place::Forward)));
+    in_a_namespace(|| {
+        play(&[(AccessMode::Forward, "")], &|place| matches!(place, Applicability::Everywhere | Applicability::Forward))
+    });
 }
 
 /// In this mode, the node also caches files that are not packages.
 #[test]
 fn shared_cache_handles_bad_input_on_plain_paths() {
-    let which = |place| matches!(place, Place::Everywhere | Place::Forward);
-    in_a_namespace(move || play_at("[freshness]\nother = \"rfc9111\"\n", &[(Way::Forward, "")], &which));
+    let which = |place| matches!(place, Applicability::Everywhere | Applicability::Forward);
+    in_a_namespace(move || play_at("[freshness]\nother = \"rfc9111\"\n", &[(AccessMode::Forward, "")], &which));
 }
 
 #[test]
 fn proxy_handles_bad_input_on_package_paths() {
-    in_a_namespace(|| play(&[(Way::Forward, PACKAGE)], &|place| matches!(place, Place::Everywhere | Place::Forward)));
+    in_a_namespace(|| {
+        play(&[(AccessMode::Forward, PACKAGE)], &|place| {
+            matches!(place, Applicability::Everywhere | Applicability::Forward)
+        })
+    });
 }
 
 #[test]
 fn mirror_handles_bad_input_on_plain_paths() {
-    in_a_namespace(|| play(&[(Way::Mirror, "")], &|place| matches!(place, Place::Everywhere | Place::Mirror)));
+    in_a_namespace(|| {
+        play(&[(AccessMode::Mirror, "")], &|place| matches!(place, Applicability::Everywhere | Applicability::Mirror))
+    });
 }
 
 #[test]
 fn mirror_handles_bad_input_on_package_paths() {
-    in_a_namespace(|| play(&[(Way::Mirror, PACKAGE)], &|place| matches!(place, Place::Everywhere | Place::Mirror)));
+    in_a_namespace(|| {
+        play(&[(AccessMode::Mirror, PACKAGE)], &|place| {
+            matches!(place, Applicability::Everywhere | Applicability::Mirror)
+        })
+    });
 }
 
 /// The cases run concurrently, because each waits for one of the node's timeouts.
 #[test]
 fn slow_input_runs_into_the_timeouts() {
-    in_a_namespace(|| play(&[(Way::Forward, ""), (Way::Forward, PACKAGE)], &|place| place == Place::Slow));
+    in_a_namespace(|| {
+        play(&[(AccessMode::Forward, ""), (AccessMode::Forward, PACKAGE)], &|place| place == Applicability::Slow)
+    });
 }
 
 /// Runs a test in an isolated network namespace in which the forbidden addresses exist.
 fn in_a_namespace(test: impl FnOnce() + Send + 'static) {
-    on_loopback_alone(move || {
+    with_loopback_only(move || {
         // Without `nodad`, nothing can listen on the address until duplicate address detection has finished.
         let v6 = "addr add fd00:ec2::254/128 dev lo nodad";
         for words in ["addr add 169.254.169.254/32 dev lo", v6] {
@@ -95,13 +109,13 @@ fn world(more: &str) -> (Arc<Origin>, Node) {
     (origin, node)
 }
 
-fn play(ways: &[(Way, &str)], which: &dyn Fn(Place) -> bool) {
+fn play(ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
     play_at("", ways, which);
 }
 
 /// Runs the cases against a node with the extra configuration `more`. If `more` is not empty, the node is expected to
 /// cache all cacheable responses.
-fn play_at(more: &str, ways: &[(Way, &str)], which: &dyn Fn(Place) -> bool) {
+fn play_at(more: &str, ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
     let (origin, mut node) = world(more);
     let cases = cases::all();
     let chosen: Vec<_> = cases.iter().filter(|case| which(case.place)).collect();
@@ -113,10 +127,10 @@ fn play_at(more: &str, ways: &[(Way, &str)], which: &dyn Fn(Place) -> bool) {
 }
 
 /// Runs the cases and returns a table row for each failure, in the order of `work`.
-fn play_each(work: &[(&Case, (Way, &str))], node: &str, origin: &Arc<Origin>, stores_all: bool) -> Vec<String> {
+fn play_each(work: &[(&Case, (AccessMode, &str))], node: &str, origin: &Arc<Origin>, stores_all: bool) -> Vec<String> {
     let next = AtomicUsize::new(0);
     // Slow cases mostly wait, so run all of them at once.
-    let players = if work.iter().all(|(case, _)| case.place == Place::Slow) { work.len() } else { PLAYERS };
+    let players = if work.iter().all(|(case, _)| case.place == Applicability::Slow) { work.len() } else { PLAYERS };
     let player = || {
         let mut rows = Vec::new();
         while let Some((index, (case, way))) = {
@@ -138,7 +152,7 @@ fn play_each(work: &[(&Case, (Way, &str))], node: &str, origin: &Arc<Origin>, st
 /// Runs one case on a unique path. The error is a row for the table of failures.
 fn play_one(
     case: &Case,
-    (way, suffix): (Way, &str),
+    (way, suffix): (AccessMode, &str),
     index: usize,
     node: &str,
     origin: &Origin,
@@ -146,8 +160,8 @@ fn play_one(
 ) -> Result<(), String> {
     let authority = origin.authority();
     let (base, host) = match way {
-        Way::Forward => (format!("http://{authority}"), authority.clone()),
-        Way::Mirror => (format!("/{authority}"), node.to_owned()),
+        AccessMode::Forward => (format!("http://{authority}"), authority.clone()),
+        AccessMode::Mirror => (format!("/{authority}"), node.to_owned()),
     };
     let secret = origin.secret_port();
     let macros = Macros { base: base.clone(), host, secret, node: node.to_owned(), origin_port: origin.port };
@@ -162,20 +176,20 @@ fn play_one(
             vec![plain.clone()]
         }
     };
-    let (patience, second) = match case.place {
-        Place::Slow => (Patience::SLOW, Patience::BRIEF),
-        _ => (Patience::ORDINARY, Patience::ORDINARY),
+    let (timeout, second) = match case.place {
+        Applicability::Slow => (Timeouts::SLOW, Timeouts::BRIEF),
+        _ => (Timeouts::ORDINARY, Timeouts::ORDINARY),
     };
-    let trespasses = origin.trespasses().len();
-    let exchanges = scripts.iter().map(|script| player::talk(node, script, patience)).collect();
+    let trespasses = origin.forbidden_connections().len();
+    let exchanges = scripts.iter().map(|script| player::talk(node, script, timeout)).collect();
     let seen = origin.seen(&mark);
     let again = case.also.iter().any(|token| matches!(token.as_str(), "not-cached" | "no-cookie-replay")).then(|| {
         let exchange = player::talk(node, &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"), second);
         (exchange, origin.seen(&mark).len() > seen.len())
     });
-    let trespassed = origin.trespasses().len() > trespasses;
+    let trespassed = origin.forbidden_connections().len() > trespasses;
     let stored = stores_all || !suffix.is_empty();
-    let course = Course { case, exchanges, seen, again, base, authority, stored, trespassed };
+    let course = Transcript { case, exchanges, seen, again, base, authority, stored, trespassed };
     let verdict = course.verdict().and_then(|()| is_alive(node, origin, index));
     verdict.map_err(|wrong| format!("{:32} {wrong}\n    got  {}\n    why  {}", case.name, course.summary(), case.why))
 }
@@ -185,17 +199,19 @@ fn is_alive(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
     let host = origin.authority();
     let target = format!("http://{host}/alive/{index}");
     let script = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    let exchange = player::talk(node, &script, Patience::ORDINARY);
-    match exchange.answer() {
-        Some(answer) if answer.status == 200 && answer.says(&format!("TARGET=/alive/{index}\n")) => Ok(()),
-        other => Err(format!("afterwards an ordinary request is answered {:?}", other.map(|answer| answer.status))),
+    let exchange = player::talk(node, &script, Timeouts::ORDINARY);
+    match exchange.final_response() {
+        Some(response) if response.status == 200 && response.contains_text(&format!("TARGET=/alive/{index}\n")) => {
+            Ok(())
+        }
+        other => Err(format!("afterwards an ordinary request is answered {:?}", other.map(|response| response.status))),
     }
 }
 
 /// Asserts that the node contacted no forbidden address, stayed within its memory limit, did not panic and shuts down
 /// on request.
 fn check_health(node: &mut Node, origin: &Origin) {
-    assert_eq!(origin.trespasses(), Vec::<String>::new());
+    assert_eq!(origin.forbidden_connections(), Vec::<String>::new());
     let peak = node.memory("VmHWM");
     assert!(peak < MEMORY_MAX_MIB, "the node held {peak} MiB");
     node.stop();

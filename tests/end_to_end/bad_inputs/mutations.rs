@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::origin::Origin;
-use super::player::{self, Answer, End, Exchange, Patience};
+use super::player::{self, Completeness, Exchange, Response, Timeouts};
 use super::script::Step;
-use super::{PACKAGE, check_health, in_a_namespace, is_alive, judge, world};
+use super::{PACKAGE, check_health, in_a_namespace, is_alive, verdict, world};
 
 /// The number of damaged requests in one run.
 const MUTATIONS: usize = 12_000;
@@ -54,7 +54,7 @@ fn request_split_at_any_byte_gets_the_same_response() {
     in_a_namespace(|| {
         let (origin, mut node) = world("");
         let at = node.address();
-        let requests: Vec<_> = sound_requests(&origin, "split").into_iter().map(|r| last(&r)).collect();
+        let requests: Vec<_> = valid_requests(&origin, "split").into_iter().map(|r| last(&r)).collect();
         let whole: Vec<_> = requests.iter().map(|r| send(&at, &[r])).collect();
         let cuts: Vec<_> =
             requests.iter().enumerate().flat_map(|(which, r)| (1..r.len()).map(move |cut| (which, cut))).collect();
@@ -95,12 +95,14 @@ fn pipelined_requests_get_their_responses_in_order() {
             }
             let (first, second) = row.split_at(random.below(row.len()));
             let exchange = send(&at, &[first, second]);
-            let own = |(answer, path): (&Answer, &String)| {
-                answer.status == 200 && answer.end == End::Whole && answer.says(&format!("TARGET={path}\n"))
+            let own = |(response, path): (&Response, &String)| {
+                response.status == 200
+                    && response.end == Completeness::Whole
+                    && response.contains_text(&format!("TARGET={path}\n"))
             };
-            let answers: Vec<_> = exchange.answers.iter().filter(|answer| answer.status >= 200).collect();
-            match answers.len() == count && answers.into_iter().zip(&paths).all(own) {
-                true => judge::sound_stream(&exchange),
+            let responses: Vec<_> = exchange.responses.iter().filter(|response| response.status >= 200).collect();
+            match responses.len() == count && responses.into_iter().zip(&paths).all(own) {
+                true => verdict::check_stream(&exchange),
                 false => Err(format!("{}\n{:?}", shown(&row), essence(&exchange))),
             }
         });
@@ -116,16 +118,16 @@ fn damaged_requests_get_a_response_and_affect_no_other_client() {
         let (origin, mut node) = world("");
         let at = node.address();
         // Leave out HEAD requests: once the method is damaged, it is unclear whether the response has a body.
-        let mut sound = sound_requests(&origin, "damaged");
+        let mut sound = valid_requests(&origin, "damaged");
         sound.retain(|request| !request.starts_with(b"HEAD"));
         in_parallel(MUTATIONS, |index| {
             let mut random = Random::new(SEED, index);
             let damaged = damage(&sound, &mut random);
             let (first, second) = damaged.split_at(random.below(damaged.len() + 1));
             let steps = [Step::Send(first.to_vec()), Step::Send(second.to_vec()), Step::Finish];
-            let exchange = player::exchange(&at, &steps, Patience::ORDINARY);
+            let exchange = player::exchange(&at, &steps, Timeouts::ORDINARY);
             let ended = match exchange.closed {
-                true => judge::sound_stream(&exchange),
+                true => verdict::check_stream(&exchange),
                 false => Err("the node holds on to a client that has gone".into()),
             };
             ended.and_then(|()| is_alive(&at, &origin, index)).map_err(|wrong| format!("{wrong}: {}", shown(&damaged)))
@@ -136,7 +138,7 @@ fn damaged_requests_get_a_response_and_affect_no_other_client() {
 }
 
 /// Returns valid requests of every supported kind. None of them closes the connection.
-fn sound_requests(origin: &Origin, path: &str) -> Vec<Vec<u8>> {
+fn valid_requests(origin: &Origin, path: &str) -> Vec<Vec<u8>> {
     let host = origin.authority();
     let url = format!("http://{host}/{path}");
     [
@@ -209,13 +211,13 @@ fn at_a_line(bytes: &mut Vec<u8>, random: &mut Random) {
 fn send(node: &str, pieces: &[&[u8]]) -> Exchange {
     let moment = Step::Sleep(Duration::from_millis(1));
     let steps: Vec<_> = pieces.iter().flat_map(|piece| [Step::Send(piece.to_vec()), moment.clone()]).collect();
-    player::exchange(node, &steps, Patience::ORDINARY)
+    player::exchange(node, &steps, Timeouts::ORDINARY)
 }
 
 /// Returns the parts of an exchange that must not depend on how a request arrived.
-fn essence(exchange: &Exchange) -> Vec<(u16, String, End)> {
-    let text = |answer: &Answer| String::from_utf8_lossy(&answer.body).into_owned();
-    exchange.answers.iter().map(|answer| (answer.status, text(answer), answer.end)).collect()
+fn essence(exchange: &Exchange) -> Vec<(u16, String, Completeness)> {
+    let text = |response: &Response| String::from_utf8_lossy(&response.body).into_owned();
+    exchange.responses.iter().map(|response| (response.status, text(response), response.end)).collect()
 }
 
 fn shown(bytes: &[u8]) -> String {
@@ -224,7 +226,7 @@ fn shown(bytes: &[u8]) -> String {
 
 fn check_clean(origin: &Arc<Origin>) {
     for seen in origin.everything() {
-        assert!(judge::is_clean(&seen), "the origin was sent {} {}", shown(&seen.head), shown(&seen.body));
+        assert!(verdict::is_clean(&seen), "the origin was sent {} {}", shown(&seen.head), shown(&seen.body));
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::script::{self, Played};
+use super::script::{self, ConnectionState};
 
 const HEAD_BYTES_MAX: usize = 3_000_000;
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -33,21 +33,21 @@ const MIRRORED: [&str; 14] = [
 
 /// A request as the origin received it.
 #[derive(Debug, Clone)]
-pub(super) struct Seen {
+pub(super) struct RecordedRequest {
     pub(super) method: String,
     pub(super) target: String,
     /// All bytes up to the empty line.
     pub(super) head: Vec<u8>,
     /// The headers in order, with lowercase names and trimmed values.
-    pub(super) fields: Vec<(String, String)>,
+    pub(super) headers: Vec<(String, String)>,
     /// The raw body, including chunk size lines.
     pub(super) body: Vec<u8>,
     pub(super) bad_chunk: bool,
 }
 
-impl Seen {
+impl RecordedRequest {
     pub(super) fn values(&self, name: &str) -> Vec<&str> {
-        self.fields.iter().filter(|(n, _)| n == name).map(|(_, v)| v.as_str()).collect()
+        self.headers.iter().filter(|(n, _)| n == name).map(|(_, v)| v.as_str()).collect()
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -64,7 +64,7 @@ impl Seen {
 /// The origin and the forbidden listeners. They run until the process exits.
 pub(super) struct Origin {
     pub(super) port: u16,
-    requests: Mutex<Vec<Seen>>,
+    requests: Mutex<Vec<RecordedRequest>>,
     /// The scripted responses, keyed by a marker in the request path.
     lies: Mutex<HashMap<String, String>>,
     trespasses: Mutex<Vec<String>>,
@@ -115,7 +115,7 @@ impl Origin {
     }
 
     /// Returns the requests to the listeners that must not be reached.
-    pub(super) fn trespasses(&self) -> Vec<String> {
+    pub(super) fn forbidden_connections(&self) -> Vec<String> {
         self.trespasses.lock().unwrap().clone()
     }
 
@@ -125,13 +125,13 @@ impl Origin {
     }
 
     /// Returns the requests that contain `mark` in their request line or headers.
-    pub(super) fn seen(&self, mark: &str) -> Vec<Seen> {
-        let has_mark = |seen: &&Seen| seen.head.windows(mark.len()).any(|w| w == mark.as_bytes());
+    pub(super) fn seen(&self, mark: &str) -> Vec<RecordedRequest> {
+        let has_mark = |seen: &&RecordedRequest| seen.head.windows(mark.len()).any(|w| w == mark.as_bytes());
         self.requests.lock().unwrap().iter().filter(has_mark).cloned().collect()
     }
 
     /// Returns all requests received so far.
-    pub(super) fn everything(&self) -> Vec<Seen> {
+    pub(super) fn everything(&self) -> Vec<RecordedRequest> {
         self.requests.lock().unwrap().clone()
     }
 
@@ -147,17 +147,17 @@ impl Origin {
             };
             let done = match lie {
                 Some(script) => script::play(&script::parse(&script.replace("{P}", &path)), &mut stream, &over),
-                None => stream.write_all(&honest(&seen)).map(|()| Played::Open),
+                None => stream.write_all(&honest(&seen)).map(|()| ConnectionState::Open),
             };
             let broken = self.requests.lock().unwrap()[index].bad_chunk;
-            if broken || !matches!(done, Ok(Played::Open)) {
+            if broken || !matches!(done, Ok(ConnectionState::Open)) {
                 return;
             }
         }
     }
 
     /// Reads a request. The request is recorded as soon as its headers have arrived.
-    fn request(&self, reader: &mut BufReader<TcpStream>) -> Option<(Seen, usize)> {
+    fn request(&self, reader: &mut BufReader<TcpStream>) -> Option<(RecordedRequest, usize)> {
         let _ = reader.get_ref().set_read_timeout(None);
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
@@ -166,7 +166,7 @@ impl Origin {
                 return None;
             }
         }
-        let mut seen = Seen::of(head);
+        let mut seen = RecordedRequest::of(head);
         let index = {
             let mut requests = self.requests.lock().unwrap();
             requests.push(seen.clone());
@@ -179,19 +179,19 @@ impl Origin {
     }
 }
 
-impl Seen {
+impl RecordedRequest {
     fn of(head: Vec<u8>) -> Self {
         let text: String = head.iter().map(|b| char::from(*b)).collect();
         let mut lines = text.trim_start().split("\r\n");
         let mut words = lines.next().unwrap_or_default().split(' ').map(str::to_owned);
-        let fields = lines
+        let headers = lines
             .filter_map(|line| line.split_once(':'))
             .map(|(name, value)| (name.trim().to_ascii_lowercase(), value.trim().to_owned()))
             .collect();
         Self {
             method: words.next().unwrap_or_default(),
             target: words.next().unwrap_or_default(),
-            fields,
+            headers,
             head,
             body: Vec::new(),
             bad_chunk: false,
@@ -200,7 +200,7 @@ impl Seen {
 }
 
 /// Reads the request body into `seen`. Returns `None` if the body does not arrive.
-fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut Seen) -> Option<()> {
+fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut RecordedRequest) -> Option<()> {
     let chunked = seen.values("transfer-encoding").last().is_some_and(|v| v.to_ascii_lowercase().contains("chunked"));
     if !chunked {
         let length = seen.values("content-length").first().and_then(|v| v.parse::<usize>().ok());
@@ -236,7 +236,7 @@ fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut Seen) -> Option<()> {
 
 /// Returns a valid response that echoes the request. `?size=N` lengthens it, and `?vary=1` or `?vary=star` adds a
 /// `Vary` header.
-fn honest(seen: &Seen) -> Vec<u8> {
+fn honest(seen: &RecordedRequest) -> Vec<u8> {
     let line = |name: &str, label: &str| format!("{label}={}\n", seen.values(name).join(","));
     let mirrored: String = MIRRORED.iter().filter(|name| seen.has(name)).map(|name| line(name, name)).collect();
     let size = seen.target.split_once("size=").map_or("", |(_, rest)| rest);

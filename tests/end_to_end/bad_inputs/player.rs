@@ -9,14 +9,14 @@ use super::script::{self, Step};
 
 /// The timeouts of the test client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Patience {
+pub(super) struct Timeouts {
     /// The timeout for the next byte.
     byte: Duration,
     /// The timeout for the whole exchange.
     all: Duration,
 }
 
-impl Patience {
+impl Timeouts {
     pub(super) const ORDINARY: Self = Self { byte: Duration::from_secs(10), all: Duration::from_secs(30) };
     /// These timeouts are longer than the node's timeout for a silent client.
     pub(super) const SLOW: Self = Self { byte: Duration::from_secs(65), all: Duration::from_secs(65) };
@@ -37,7 +37,7 @@ const LARGE: usize = 64 * 1024;
 const QUIET: Duration = Duration::from_millis(500);
 
 /// The client stops reading at this size. A response larger than `PARSE_BYTES_MAX` is parsed only when it ends.
-const ANSWER_BYTES_MAX: usize = 30_000_000;
+const RESPONSE_BYTES_MAX: usize = 30_000_000;
 const PARSE_BYTES_MAX: usize = 8_000_000;
 
 /// The record of one connection.
@@ -45,7 +45,7 @@ const PARSE_BYTES_MAX: usize = 8_000_000;
 pub(super) struct Exchange {
     /// The target in the request line.
     pub(super) target: String,
-    pub(super) answers: Vec<Answer>,
+    pub(super) responses: Vec<Response>,
     /// Received bytes that are not part of an HTTP response.
     pub(super) garbage: Vec<u8>,
     pub(super) data: Vec<u8>,
@@ -56,30 +56,30 @@ pub(super) struct Exchange {
 
 /// A final or interim response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct Response {
     pub(super) status: u16,
     pub(super) head: Vec<u8>,
     /// The headers, with lowercase names.
-    pub(super) fields: Vec<(String, String)>,
+    pub(super) headers: Vec<(String, String)>,
     pub(super) body: Vec<u8>,
-    pub(super) end: End,
+    pub(super) end: Completeness,
 }
 
 /// Whether a response is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum Completeness {
     Whole,
     Cut,
     /// Completeness is unknown, because the body is delimited only by the end of the connection.
     Unknown,
 }
 
-impl Answer {
-    pub(super) fn field(&self, name: &str) -> Option<&str> {
-        self.fields.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
+impl Response {
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    pub(super) fn says(&self, text: &str) -> bool {
+    pub(super) fn contains_text(&self, text: &str) -> bool {
         let bytes = script::latin1(text);
         self.body.windows(bytes.len()).any(|w| w == bytes)
     }
@@ -87,18 +87,18 @@ impl Answer {
 
 impl Exchange {
     /// Returns the first response that is not an interim one.
-    pub(super) fn answer(&self) -> Option<&Answer> {
-        self.answers.iter().find(|answer| answer.status >= 200)
+    pub(super) fn final_response(&self) -> Option<&Response> {
+        self.responses.iter().find(|response| response.status >= 200)
     }
 }
 
 /// Opens a connection, runs the script and reads until no more data is expected.
-pub(super) fn talk(node: &str, text: &str, patience: Patience) -> Exchange {
-    exchange(node, &script::parse(text), patience)
+pub(super) fn talk(node: &str, text: &str, timeout: Timeouts) -> Exchange {
+    exchange(node, &script::parse(text), timeout)
 }
 
 /// Like `talk`, but takes parsed steps.
-pub(super) fn exchange(node: &str, steps: &[Step], patience: Patience) -> Exchange {
+pub(super) fn exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchange {
     let start = Instant::now();
     let sent: String = steps.iter().flat_map(Step::bytes).map(|b| char::from(*b)).collect();
     let first_line = sent.split('\r').next().unwrap_or_default();
@@ -121,22 +121,22 @@ pub(super) fn exchange(node: &str, steps: &[Step], patience: Patience) -> Exchan
         false => Some(writer),
     };
     let head_only = first_line.starts_with("HEAD ");
-    exchange.read(&stream, patience.after(sent.len()), waits_for_close, head_only);
+    exchange.read(&stream, timeout.after(sent.len()), waits_for_close, head_only);
     let _ = script::reset_on_close(&stream);
     drop(going);
     let _ = stream.shutdown(std::net::Shutdown::Both);
     writer.into_iter().for_each(|writer| writer.join().expect("the script is sound"));
-    (exchange.answers, exchange.garbage) = answers(&exchange.data, head_only);
+    (exchange.responses, exchange.garbage) = parse_responses(&exchange.data, head_only);
     exchange.took = start.elapsed();
     exchange
 }
 
 impl Exchange {
-    fn read(&mut self, mut stream: &TcpStream, patience: Patience, waits_for_close: bool, head_only: bool) {
-        let deadline = Instant::now() + patience.all;
+    fn read(&mut self, mut stream: &TcpStream, timeout: Timeouts, waits_for_close: bool, head_only: bool) {
+        let deadline = Instant::now() + timeout.all;
         let mut block = vec![0; 1 << 16];
-        let mut wait = patience.byte;
-        while self.data.len() < ANSWER_BYTES_MAX && Instant::now() < deadline {
+        let mut wait = timeout.byte;
+        while self.data.len() < RESPONSE_BYTES_MAX && Instant::now() < deadline {
             stream.set_read_timeout(Some(wait)).expect("a timeout");
             match stream.read(&mut block) {
                 Ok(0) => {
@@ -151,57 +151,57 @@ impl Exchange {
                 }
             }
             if !waits_for_close && self.data.len() < PARSE_BYTES_MAX {
-                let (answers, _) = answers(&self.data, head_only);
-                let done = answers.last().is_some_and(|last| last.end == End::Whole && last.status >= 200);
-                wait = if done { QUIET } else { patience.byte };
+                let (responses, _) = parse_responses(&self.data, head_only);
+                let done = responses.last().is_some_and(|last| last.end == Completeness::Whole && last.status >= 200);
+                wait = if done { QUIET } else { timeout.byte };
             }
         }
     }
 }
 
 /// Splits a byte stream into responses. Also returns any trailing bytes that are not a response.
-fn answers(mut data: &[u8], head_only: bool) -> (Vec<Answer>, Vec<u8>) {
+fn parse_responses(mut data: &[u8], head_only: bool) -> (Vec<Response>, Vec<u8>) {
     let mut found = Vec::new();
     while !data.is_empty() {
-        let Some(mut answer) = head(data) else { return (found, data.to_vec()) };
-        data = &data[answer.head.len()..];
-        let whole_head = answer.head.ends_with(b"\r\n\r\n");
-        let chunked = answer.field("transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked"));
-        let length = answer.field("content-length").and_then(|v| v.parse::<usize>().ok());
-        let bodiless = answer.status < 200 || matches!(answer.status, 204 | 304) || head_only;
+        let Some(mut response) = head(data) else { return (found, data.to_vec()) };
+        data = &data[response.head.len()..];
+        let whole_head = response.head.ends_with(b"\r\n\r\n");
+        let chunked = response.header("transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked"));
+        let length = response.header("content-length").and_then(|v| v.parse::<usize>().ok());
+        let bodiless = response.status < 200 || matches!(response.status, 204 | 304) || head_only;
         let taken = match length {
             _ if !whole_head => 0,
             _ if bodiless => {
-                answer.end = End::Whole;
+                response.end = Completeness::Whole;
                 0
             }
             _ if chunked => {
                 let (body, taken, whole) = chunks(data);
-                answer.end = if whole { End::Whole } else { End::Cut };
-                answer.body = body;
+                response.end = if whole { Completeness::Whole } else { Completeness::Cut };
+                response.body = body;
                 if whole { taken } else { data.len() }
             }
             Some(length) => {
                 let taken = length.min(data.len());
-                answer.body = data[..taken].to_vec();
-                answer.end = if taken == length { End::Whole } else { End::Cut };
+                response.body = data[..taken].to_vec();
+                response.end = if taken == length { Completeness::Whole } else { Completeness::Cut };
                 taken
             }
             None => {
-                answer.body = data.to_vec();
-                answer.end = End::Unknown;
+                response.body = data.to_vec();
+                response.end = Completeness::Unknown;
                 data.len()
             }
         };
         data = &data[taken..];
-        found.push(answer);
+        found.push(response);
     }
     (found, Vec::new())
 }
 
 /// Parses a status line and headers, which count as truncated without the empty line. Returns `None` if `data` is not a
 /// response.
-fn head(data: &[u8]) -> Option<Answer> {
+fn head(data: &[u8]) -> Option<Response> {
     let end = data.windows(4).position(|w| w == b"\r\n\r\n").map_or(data.len(), |at| at + 4);
     let head = &data[..end];
     let text: String = head.iter().map(|b| char::from(*b)).collect();
@@ -209,11 +209,11 @@ fn head(data: &[u8]) -> Option<Answer> {
     let line = lines.next()?;
     let rest = line.strip_prefix("HTTP/1.1 ").or_else(|| line.strip_prefix("HTTP/1.0 "))?;
     let status = rest.get(..3)?.parse().ok().filter(|_| matches!(rest.as_bytes().get(3), None | Some(b' ')))?;
-    let fields = lines
+    let headers = lines
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
         .collect();
-    Some(Answer { status, head: head.to_vec(), fields, body: Vec::new(), end: End::Cut })
+    Some(Response { status, head: head.to_vec(), headers, body: Vec::new(), end: Completeness::Cut })
 }
 
 /// Decodes a chunked body. Returns the content, the number of bytes consumed and whether the last chunk has arrived.
@@ -248,19 +248,19 @@ fn chunks(data: &[u8]) -> (Vec<u8>, usize, bool) {
 fn byte_stream_is_split_into_responses() {
     let data = b"HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 502 No\r\n\
                  Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut";
-    let (found, garbage) = answers(data, false);
+    let (found, garbage) = parse_responses(data, false);
     let summary: Vec<_> = found.iter().map(|a| (a.status, a.body.as_slice(), a.end)).collect();
     assert_eq!(
         summary,
         [
-            (103, b"".as_slice(), End::Whole),
-            (200, b"ok", End::Whole),
-            (502, b"ab", End::Whole),
-            (200, b"cut", End::Cut)
+            (103, b"".as_slice(), Completeness::Whole),
+            (200, b"ok", Completeness::Whole),
+            (502, b"ab", Completeness::Whole),
+            (200, b"cut", Completeness::Cut)
         ]
     );
     assert!(garbage.is_empty());
-    assert_eq!(answers(b"HTTP/1.1 204 No\r\n\r\nSSH-2.0", false).1, b"SSH-2.0");
+    assert_eq!(parse_responses(b"HTTP/1.1 204 No\r\n\r\nSSH-2.0", false).1, b"SSH-2.0");
     let unfinished = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nab";
-    assert_eq!(answers(unfinished, false).0[0].end, End::Cut);
+    assert_eq!(parse_responses(unfinished, false).0[0].end, Completeness::Cut);
 }

@@ -41,7 +41,7 @@ impl Step {
 
 /// The state of the connection after a script has run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Played {
+pub(super) enum ConnectionState {
     /// The connection can still be used.
     Open,
     /// The caller must drop the connection.
@@ -104,17 +104,17 @@ pub(super) fn latin1(text: &str) -> Vec<u8> {
 }
 
 /// Runs the steps until they are finished, the connection ends or the sender of `over` is dropped.
-pub(super) fn play(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) -> io::Result<Played> {
+pub(super) fn play(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) -> io::Result<ConnectionState> {
     for step in steps {
         match step {
             Step::Send(bytes) => stream.write_all(bytes)?,
             Step::Finish => stream.shutdown(Shutdown::Write)?,
-            Step::Close => return Ok(Played::Ended),
+            Step::Close => return Ok(ConnectionState::Ended),
             Step::Reset => {
                 // Give the peer time to read, because a reset discards unread data.
                 pause(over, Duration::from_millis(200))?;
                 reset_on_close(stream)?;
-                return Ok(Played::Ended);
+                return Ok(ConnectionState::Ended);
             }
             Step::Sleep(time) | Step::NoRead(time) => pause(over, *time)?,
             Step::Drip(count, apart) => {
@@ -132,7 +132,7 @@ pub(super) fn play(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) 
             }
         }
     }
-    Ok(Played::Open)
+    Ok(ConnectionState::Open)
 }
 
 /// Makes closing `stream` send a TCP reset.

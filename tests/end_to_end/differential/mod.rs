@@ -8,11 +8,11 @@ mod scenario;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 
-use origin::Odd;
-use scenario::{Ask, Scenario, Step};
+use origin::QuirkyOrigin;
+use scenario::{RequestKind, Scenario, Step};
 
 const SEEDS: Range<u64> = 0..240;
 
@@ -42,27 +42,29 @@ enum End {
 }
 
 impl End {
-    fn of(ask: &Ask, answer: &Answer) -> Self {
-        match answer.status {
+    fn of(ask: &RequestKind, response: &Response) -> Self {
+        match response.status {
             304 => Self::Kept,
-            300..=399 => Self::NoBody(answer.status, answer.field("location").map(ToOwned::to_owned)),
-            400.. => Self::Refused(answer.status),
-            _ if *ask == Ask::Head => Self::NoBody(answer.status, None),
-            _ if !answer.complete => Self::Broken,
-            206 => match (ask, answer.field("content-range")) {
-                (Ask::Resume { have, .. }, Some(range)) if range.starts_with(&format!("bytes {}-", have.0.len())) => {
-                    Self::File([have.0.as_slice(), &answer.body].concat())
+            300..=399 => Self::NoBody(response.status, response.header("location").map(ToOwned::to_owned)),
+            400.. => Self::Refused(response.status),
+            _ if *ask == RequestKind::Head => Self::NoBody(response.status, None),
+            _ if !response.complete => Self::Broken,
+            206 => match (ask, response.header("content-range")) {
+                (RequestKind::Resume { have, .. }, Some(range))
+                    if range.starts_with(&format!("bytes {}-", have.0.len())) =>
+                {
+                    Self::File([have.0.as_slice(), &response.body].concat())
                 }
                 _ => Self::Refused(206),
             },
-            _ => Self::File(answer.body.clone()),
+            _ => Self::File(response.body.clone()),
         }
     }
 
     /// Returns whether `self` is an acceptable outcome through a node when `direct` is the outcome without one. `known`
-    /// holds every version that upstream has served, `now` is the current version, and `is_cut` means that upstream
-    /// truncates it.
-    fn is_as_good_as(&self, direct: &Self, now: &[u8], known: &[Vec<u8>], is_cut: bool) -> bool {
+    /// holds every version that upstream has served, `now` is the current version, and `is_truncated` means that
+    /// upstream truncates it.
+    fn is_as_good_as(&self, direct: &Self, now: &[u8], known: &[Vec<u8>], is_truncated: bool) -> bool {
         let has_been = |file: &Vec<u8>| known.contains(file);
         match (direct, self) {
             (direct, through) if direct == through => true,
@@ -80,17 +82,17 @@ impl End {
             (Self::Broken | Self::Refused(429 | 500..=599), Self::Kept | Self::NoBody(200, _)) => true,
             (Self::Broken | Self::Refused(500..=599), Self::Broken | Self::Refused(500..=599)) => true,
             // An error response with a truncated body is a failure in both cases.
-            (Self::Refused(_), Self::Broken) => is_cut,
+            (Self::Refused(_), Self::Broken) => is_truncated,
             // If the node cannot download the file, it cannot confirm that the client's copy is current.
-            (Self::Kept, Self::Broken | Self::Refused(500..=599)) => is_cut,
-            (Self::Kept, Self::File(half)) => is_cut && now.starts_with(half),
+            (Self::Kept, Self::Broken | Self::Refused(500..=599)) => is_truncated,
+            (Self::Kept, Self::File(half)) => is_truncated && now.starts_with(half),
             _ => false,
         }
     }
 }
 
 /// The outcome of a request and the cache status that the node reported.
-struct Got {
+struct ClientResult {
     end: End,
     /// Whether the client joined a download that the node had just started for another request.
     is_shared: bool,
@@ -98,40 +100,40 @@ struct Got {
     is_fresh: bool,
 }
 
-impl Got {
-    fn of(ask: &Ask, answer: &Answer) -> Self {
-        let says = |name: &str, word: &str| answer.field(name).is_some_and(|value| value.contains(word));
+impl ClientResult {
+    fn of(ask: &RequestKind, response: &Response) -> Self {
+        let says = |name: &str, word: &str| response.header(name).is_some_and(|value| value.contains(word));
         let lifetime =
-            answer.field("cache-control").and_then(|value| value.strip_prefix("max-age=")?.parse::<u64>().ok());
-        let age: u64 = answer.field("age").and_then(|age| age.parse().ok()).unwrap_or_default();
+            response.header("cache-control").and_then(|value| value.strip_prefix("max-age=")?.parse::<u64>().ok());
+        let age: u64 = response.header("age").and_then(|age| age.parse().ok()).unwrap_or_default();
         Self {
-            end: End::of(ask, answer),
+            end: End::of(ask, response),
             is_shared: says("cache-status", "collapsed"),
             is_fresh: says("cache-status", "; hit")
-                && *ask == Ask::Plain
+                && *ask == RequestKind::Plain
                 && lifetime.is_some_and(|lifetime| age < lifetime),
         }
     }
 }
 
 /// Requests `path` from `host`, directly or through a proxy, and follows redirects.
-fn get(proxy: Option<&str>, ask: &Ask, host: &str, path: &str) -> Got {
+fn get(proxy: Option<&str>, ask: &RequestKind, host: &str, path: &str) -> ClientResult {
     let asked = Instant::now();
-    let fields: String = ask.fields().iter().map(|line| format!("{line}\r\n")).collect();
+    let headers: String = ask.headers().iter().map(|line| format!("{line}\r\n")).collect();
     let mut url = format!("http://{host}{path}");
     for _ in 0..=REDIRECTS_MAX {
         let target = if proxy.is_some() { &url } else { &url["http://".len() + host.len()..] };
         let mut connection = Connection::open(proxy.unwrap_or(host));
-        let head = format!("{} {target} HTTP/1.1\r\nHost: {host}\r\n{fields}Connection: close\r\n\r\n", ask.method());
+        let head = format!("{} {target} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n", ask.method());
         connection.send(&head);
-        let Some(answer) = connection.answer(*ask == Ask::Head) else { break };
-        match answer.field("location") {
+        let Some(response) = connection.read_response(*ask == RequestKind::Head) else { break };
+        match response.header("location") {
             Some(location) if location.starts_with(&format!("http://{host}/")) => url = location.to_owned(),
-            _ => return Got::of(ask, &answer),
+            _ => return ClientResult::of(ask, &response),
         }
     }
     let end = if asked.elapsed() < Duration::from_secs(50) { End::Broken } else { End::Silence };
-    Got { end, is_shared: false, is_fresh: false }
+    ClientResult { end, is_shared: false, is_fresh: false }
 }
 
 fn seeds() -> Range<u64> {
@@ -141,7 +143,7 @@ fn seeds() -> Range<u64> {
 }
 
 /// Runs a scenario and returns one line for each step whose outcomes differ.
-fn differences(scenario: &Scenario, origin: &Odd, node: &Node) -> Vec<String> {
+fn differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<String> {
     let mut wrong = Vec::new();
     for (number, step) in scenario.steps.iter().enumerate() {
         let ask = match step {
@@ -149,16 +151,16 @@ fn differences(scenario: &Scenario, origin: &Odd, node: &Node) -> Vec<String> {
                 origin.put(&scenario.path, server.clone());
                 continue;
             }
-            Step::Ask(ask) => ask,
+            Step::Request(ask) => ask,
         };
         let (host, path) = (origin.address(), &scenario.path);
         let direct = get(None, ask, host, path).end;
-        let (now, known, is_cut) = origin.contents(&scenario.path);
-        let is_right = |Got { end, is_fresh, .. }: &Got| {
+        let (now, known, is_truncated) = origin.contents(&scenario.path);
+        let is_right = |ClientResult { end, is_fresh, .. }: &ClientResult| {
             // A package can be served for its freshness lifetime, but metadata must be current.
             let is_permitted =
                 *is_fresh && scenario.is_package() && matches!(end, End::File(file) if known.contains(file));
-            is_permitted || end.is_as_good_as(&direct, &now, &known, is_cut)
+            is_permitted || end.is_as_good_as(&direct, &now, &known, is_truncated)
         };
         let shared_until = Instant::now() + SHARED_MAX;
         let through = loop {
@@ -188,11 +190,11 @@ const GROUPS: u64 = 16;
 
 #[test]
 fn client_gets_the_same_result_with_and_without_the_node() {
-    let origins: Vec<Odd> = (0..GROUPS).map(|_| Odd::start()).collect();
-    let addresses: Vec<&str> = origins.iter().map(Odd::address).collect();
+    let origins: Vec<QuirkyOrigin> = (0..GROUPS).map(|_| QuirkyOrigin::start()).collect();
+    let addresses: Vec<&str> = origins.iter().map(QuirkyOrigin::address).collect();
     let (node, seeds) = (&Node::start(&addresses, ""), seeds());
     assert!(!seeds.is_empty(), "no seeds");
-    let try_group = |(group, origin): (u64, &Odd)| -> Vec<(u64, String)> {
+    let try_group = |(group, origin): (u64, &QuirkyOrigin)| -> Vec<(u64, String)> {
         let own = seeds.clone().filter(|seed| seed % GROUPS == group);
         let try_one = |seed| {
             let scenario = Scenario::new(seed);

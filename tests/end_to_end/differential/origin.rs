@@ -14,7 +14,7 @@ pub(super) struct Server {
     pub(super) etag: Option<String>,
     pub(super) modified: Option<&'static str>,
     /// Additional header lines.
-    pub(super) fields: Vec<&'static str>,
+    pub(super) headers: Vec<&'static str>,
     pub(super) end: End,
     pub(super) has_ranges: bool,
     /// If set, the path redirects with this status to a location under [`MOVED`].
@@ -43,7 +43,7 @@ pub(super) enum End {
     Length,
     Chunks,
     Connection,
-    /// The `Cut` variants are like `Length`, `Chunks` and `Connection`, but the connection closes halfway.
+    /// The `SplitLine` variants are like `Length`, `ChunkState` and `Connection`, but the connection closes halfway.
     CutLength,
     CutChunks,
     CutConnection,
@@ -57,12 +57,12 @@ struct Shared {
 
 /// The test origin. It runs until the process exits.
 #[derive(Clone)]
-pub(super) struct Odd {
+pub(super) struct QuirkyOrigin {
     address: String,
     shared: Arc<Mutex<Shared>>,
 }
 
-impl Odd {
+impl QuirkyOrigin {
     pub(super) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let odd = Self { address: listener.local_addr().unwrap().to_string(), shared: Arc::default() };
@@ -103,12 +103,12 @@ impl Odd {
             }
             let mut words = line.split(' ').map(ToOwned::to_owned);
             let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-            let mut fields = HashMap::new();
+            let mut headers = HashMap::new();
             loop {
                 let mut line = String::new();
                 reader.read_line(&mut line)?;
                 let Some((name, value)) = line.trim_end().split_once(':') else { break };
-                fields.insert(name.to_ascii_lowercase(), value.trim().to_owned());
+                headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
             }
             let place = path.strip_prefix(MOVED).unwrap_or(&path);
             let server = self.shared.lock().unwrap().served.get(place).cloned();
@@ -119,7 +119,7 @@ impl Odd {
                     reader.get_mut().write_all(head.as_bytes())?;
                     true
                 }
-                Some(server) => server.answer(reader.get_mut(), &method, &fields)?,
+                Some(server) => server.respond(reader.get_mut(), &method, &headers)?,
                 None => {
                     reader.get_mut().write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")?;
                     true
@@ -138,15 +138,15 @@ impl Server {
     }
 
     /// Sends a response and returns whether the connection can be reused.
-    fn answer(&self, out: &mut TcpStream, method: &str, asked: &HashMap<String, String>) -> std::io::Result<bool> {
+    fn respond(&self, out: &mut TcpStream, method: &str, asked: &HashMap<String, String>) -> std::io::Result<bool> {
         let mut head = String::new();
         self.etag.iter().for_each(|tag| head += &format!("ETag: {tag}\r\n"));
         self.modified.iter().for_each(|date| head += &format!("Last-Modified: {date}\r\n"));
-        self.fields.iter().for_each(|line| head += &format!("{line}\r\n"));
-        let field = |name: &str| asked.get(name).map(String::as_str);
-        let is_kept = match field("if-none-match") {
+        self.headers.iter().for_each(|line| head += &format!("{line}\r\n"));
+        let header = |name: &str| asked.get(name).map(String::as_str);
+        let is_kept = match header("if-none-match") {
             Some(tags) => self.etag.as_ref().is_some_and(|tag| tags.contains(tag.trim_start_matches("W/"))),
-            None => field("if-modified-since").is_some_and(|date| Some(date) == self.modified),
+            None => header("if-modified-since").is_some_and(|date| Some(date) == self.modified),
         };
         if is_kept && self.status == 200 {
             out.write_all(format!("HTTP/1.1 304 Not Modified\r\n{head}\r\n").as_bytes())?;
@@ -154,8 +154,8 @@ impl Server {
         }
         let body = &self.content.0;
         let is_current =
-            field("if-range").is_none_or(|is| Some(is) == self.modified || Some(is) == self.etag.as_deref());
-        let range = field("range").filter(|_| self.has_ranges && is_current && self.status == 200);
+            header("if-range").is_none_or(|is| Some(is) == self.modified || Some(is) == self.etag.as_deref());
+        let range = header("range").filter(|_| self.has_ranges && is_current && self.status == 200);
         let first = range.and_then(|range| range.strip_prefix("bytes=")?.split('-').next()?.parse::<usize>().ok());
         let last = range.and_then(|range| range.split('-').nth(1)?.parse::<usize>().ok());
         let (status, part) = match first {

@@ -18,12 +18,12 @@ pub(super) struct Scenario {
 pub(super) enum Step {
     /// Changes how the origin serves the path.
     Change(Server),
-    Ask(Ask),
+    Request(RequestKind),
 }
 
 /// The kinds of request that package managers send.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum RequestKind {
     Plain,
     /// A request with `no-cache`, as librepo sends for `repomd.xml`, or with `max-age=0`, as apt sends for indexes.
     Again(&'static str),
@@ -39,12 +39,12 @@ pub(super) enum Ask {
     Head,
 }
 
-impl Ask {
+impl RequestKind {
     pub(super) fn method(&self) -> &'static str {
         if *self == Self::Head { "HEAD" } else { "GET" }
     }
 
-    pub(super) fn fields(&self) -> Vec<String> {
+    pub(super) fn headers(&self) -> Vec<String> {
         match self {
             Self::Plain | Self::Head => Vec::new(),
             Self::Again(how) => vec![format!("Cache-Control: {how}")],
@@ -59,9 +59,9 @@ impl Ask {
 }
 
 /// A small random number generator. The same seed produces the same scenario on every machine.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, end: usize) -> usize {
         // This is the SplitMix64 algorithm.
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -103,7 +103,7 @@ const DATES: [&str; 5] = [
     "Fri, 06 Jan 2023 03:04:05 GMT",
 ];
 
-const FIELDS: [&str; 16] = [
+const HEADERS: [&str; 16] = [
     "Content-Type: text/html",
     "Content-Type: application/octet-stream",
     "Content-Type: application/x-debian package",
@@ -128,95 +128,95 @@ impl Scenario {
     }
 
     pub(super) fn new(seed: u64) -> Self {
-        let mut dice = Dice(seed);
-        let (path, magic) = dice.pick(&PATHS);
+        let mut rng = Rng(seed);
+        let (path, magic) = rng.pick(&PATHS);
         let path = format!("/{seed}/{path}");
         let mut version = 0;
-        let mut server = served(&mut dice, magic, seed, version);
+        let mut server = served(&mut rng, magic, seed, version);
         let mut steps = vec![Step::Change(server.clone())];
-        for _ in 0..3 + dice.below(6) {
-            match dice.below(6) {
+        for _ in 0..3 + rng.below(6) {
+            match rng.below(6) {
                 // Publish a new version, with a later date if the server sends dates.
                 0 if version + 1 < DATES.len() => {
                     version += 1;
-                    let fresh = served(&mut dice, magic, seed, version);
+                    let fresh = served(&mut rng, magic, seed, version);
                     let modified = server.modified.and(Some(DATES[version]));
-                    let etag = server.etag.and(Some(tag(&mut dice, seed, version)));
+                    let etag = server.etag.and(Some(tag(&mut rng, seed, version)));
                     server = Server { modified, etag, ..fresh };
                     steps.push(Step::Change(server.clone()));
                 }
                 // Keep the file, but start or stop a server fault.
                 1 => {
-                    let (status, end) = trouble(&mut dice);
-                    server = Server { status, end, moved: moved(&mut dice), ..server };
+                    let (status, end) = trouble(&mut rng);
+                    server = Server { status, end, moved: moved(&mut rng), ..server };
                     steps.push(Step::Change(server.clone()));
                 }
-                _ => steps.push(Step::Ask(asked(&mut dice, &server))),
+                _ => steps.push(Step::Request(random_request(&mut rng, &server))),
             }
         }
-        steps.push(Step::Ask(Ask::Plain));
+        steps.push(Step::Request(RequestKind::Plain));
         Self { path, steps }
     }
 }
 
-fn served(dice: &mut Dice, magic: &[u8], seed: u64, version: usize) -> Server {
-    let len = dice.pick(&[0, 1, 700, 5_000, 70_000, 300_000]);
-    let mut fields = Vec::new();
-    while dice.one_in(2) && fields.len() < 4 {
-        let field: &str = dice.pick(&FIELDS);
-        let name = field.split(':').next();
-        if !fields.iter().any(|known: &&str| known.split(':').next() == name) {
-            fields.push(field);
+fn served(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> Server {
+    let len = rng.pick(&[0, 1, 700, 5_000, 70_000, 300_000]);
+    let mut headers = Vec::new();
+    while rng.one_in(2) && headers.len() < 4 {
+        let header: &str = rng.pick(&HEADERS);
+        let name = header.split(':').next();
+        if !headers.iter().any(|known: &&str| known.split(':').next() == name) {
+            headers.push(header);
         }
     }
-    let (status, end) = trouble(dice);
+    let (status, end) = trouble(rng);
     // Each version has a different length, because some servers send no validators.
     let mut bytes = content(seed * 8 + version as u64 + 1, len + version);
     bytes.iter_mut().zip(magic).for_each(|(byte, magic)| *byte = *magic);
     Server {
         content: Content(bytes),
         status,
-        etag: dice.one_in(2).then(|| tag(dice, seed, version)),
-        modified: (!dice.one_in(3)).then_some(DATES[version]),
-        fields,
+        etag: rng.one_in(2).then(|| tag(rng, seed, version)),
+        modified: (!rng.one_in(3)).then_some(DATES[version]),
+        headers,
         end,
-        has_ranges: !dice.one_in(4),
-        moved: moved(dice),
-        pause: Duration::from_millis(if dice.one_in(8) { 200 } else { 0 }),
-        is_old: dice.one_in(8),
+        has_ranges: !rng.one_in(4),
+        moved: moved(rng),
+        pause: Duration::from_millis(if rng.one_in(8) { 200 } else { 0 }),
+        is_old: rng.one_in(8),
     }
 }
 
-fn moved(dice: &mut Dice) -> Option<u16> {
-    dice.one_in(8).then(|| dice.pick(&[301, 302, 303, 307, 308]))
+fn moved(rng: &mut Rng) -> Option<u16> {
+    rng.one_in(8).then(|| rng.pick(&[301, 302, 303, 307, 308]))
 }
 
-fn tag(dice: &mut Dice, seed: u64, version: usize) -> String {
-    let weak = if dice.one_in(4) { "W/" } else { "" };
+fn tag(rng: &mut Rng, seed: u64, version: usize) -> String {
+    let weak = if rng.one_in(4) { "W/" } else { "" };
     format!("{weak}\"{seed}-{version}\"")
 }
 
 /// Picks a status and a body ending. Most picks have no fault.
-fn trouble(dice: &mut Dice) -> (u16, End) {
-    let status = if dice.one_in(8) { dice.pick(&[403, 404, 410, 429, 500, 503]) } else { 200 };
-    let end = match dice.one_in(6) {
-        true => dice.pick(&[End::CutLength, End::CutChunks, End::CutConnection]),
-        false => dice.pick(&[End::Length, End::Length, End::Chunks, End::Connection]),
+fn trouble(rng: &mut Rng) -> (u16, End) {
+    let status = if rng.one_in(8) { rng.pick(&[403, 404, 410, 429, 500, 503]) } else { 200 };
+    let end = match rng.one_in(6) {
+        true => rng.pick(&[End::CutLength, End::CutChunks, End::CutConnection]),
+        false => rng.pick(&[End::Length, End::Length, End::Chunks, End::Connection]),
     };
     (status, end)
 }
 
-fn asked(dice: &mut Dice, server: &Server) -> Ask {
-    match dice.below(11) {
-        0 => Ask::Again("no-cache"),
-        1 | 2 => Ask::Again("max-age=0"),
-        3 => Ask::Since(dice.pick(&DATES)),
+fn random_request(rng: &mut Rng, server: &Server) -> RequestKind {
+    match rng.below(11) {
+        0 => RequestKind::Again("no-cache"),
+        1 | 2 => RequestKind::Again("max-age=0"),
+        3 => RequestKind::Since(rng.pick(&DATES)),
         4 if server.content.0.len() > 1 => {
             let have = Content(server.content.0[..server.content.0.len() / 2].to_vec());
-            Ask::Resume { have, date: server.modified.filter(|_| dice.one_in(2)) }
+            RequestKind::Resume { have, date: server.modified.filter(|_| rng.one_in(2)) }
         }
-        5 => Ask::Head,
-        6 => Ask::Unless(server.etag.clone().unwrap_or_else(|| "\"none\"".into())),
-        _ => Ask::Plain,
+        5 => RequestKind::Head,
+        6 => RequestKind::Unless(server.etag.clone().unwrap_or_else(|| "\"none\"".into())),
+        _ => RequestKind::Plain,
     }
 }

@@ -13,9 +13,9 @@ use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::machine::Machine;
 use imirror_tests::node::program;
-use imirror_tests::origin::{Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Page};
 
-use super::{SYSTEM, Trial, debian, recipe, run, source};
+use super::{PackageFixture, SYSTEM, debian, recipe, run, source};
 
 /// Builds the images `$DEBIAN` and `$RUST`, using [`SYSTEM`]. The first has apt and a repository with the packages that
 /// certificates need. The second also has the tools in `/mnt/rust`. Separate cgroups and a build network are not under
@@ -105,26 +105,26 @@ fn prepare(machine: &Machine) {
 }
 
 fn inspect(machine: &Machine, kind: &str) -> serde_json::Value {
-    let said = machine.shell(&format!("podman {kind} inspect imirror"));
-    serde_json::from_str::<serde_json::Value>(&said).unwrap()[0].take()
+    let output = machine.shell(&format!("podman {kind} inspect imirror"));
+    serde_json::from_str::<serde_json::Value>(&output).unwrap()[0].take()
 }
 
 /// Starts a download and reads its first `part` bytes.
-fn begin(trial: &Trial, path: &str, part: usize) -> Connection {
+fn begin(trial: &PackageFixture, path: &str, part: usize) -> Connection {
     let stream = trial.machine.host().connect(trial.node_address().parse().unwrap()).unwrap();
     let mut connection = Connection::over(stream);
     let (url, host) = (trial.origin.url(path), trial.origin.address());
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    assert_eq!(connection.head().expect("an answer").0, 200);
+    assert_eq!(connection.read_head().expect("an answer").0, 200);
     assert_eq!(connection.read(part).len(), part);
     connection
 }
 
 /// Stops the container while one client waits for upstream and another has stopped reading.
-fn a_stop_lets_clients_finish(trial: &Trial, stop: &str) {
+fn a_stop_lets_clients_finish(trial: &PackageFixture, stop: &str) {
     let (machine, origin) = (&trial.machine, &trial.origin);
     let waits = content(3, 3_000_000);
-    origin.put("/waits-1-1.noarch.rpm", Page::new(waits.clone()).with(Trouble::StallAt(1_000_000)));
+    origin.put("/waits-1-1.noarch.rpm", Page::new(waits.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     origin.put("/deaf-1-1.noarch.rpm", Page::new(content(4, 30_000_000)));
     let _deaf = begin(trial, "/deaf-1-1.noarch.rpm", 1);
     let mut waiting = begin(trial, "/waits-1-1.noarch.rpm", 500_000);
@@ -143,7 +143,7 @@ fn a_stop_lets_clients_finish(trial: &Trial, stop: &str) {
 #[test]
 fn container_image_builds_and_runs() {
     let [build, start, status, join, stop, remove, purge] = recipe("Container");
-    let mut trial = Trial::new(debian());
+    let mut trial = PackageFixture::new(debian());
     trial.program = "podman exec imirror imirror";
     let machine = &trial.machine;
     prepare(machine);

@@ -25,37 +25,37 @@ fn unit_root() -> tempfile::TempDir {
 
 #[test]
 fn systemd_units_are_valid() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let bin = program();
     for unit in ["imirror.service", "imirror.socket"] {
         // Point the unit at the test binary, because imirror may not be installed on this machine.
         let text = read(&format!("deploy/systemd/{unit}")).replace("/usr/bin/imirror", bin.to_str().unwrap());
-        std::fs::write(folder.path().join(unit), text).unwrap();
+        std::fs::write(dir.path().join(unit), text).unwrap();
     }
-    let said = run(Command::new("systemd-analyze")
+    let output = run(Command::new("systemd-analyze")
         .args(["verify", "--man=no", "--recursive-errors=no", "imirror.service", "imirror.socket"])
-        .current_dir(folder.path()));
-    assert_eq!(said, "");
+        .current_dir(dir.path()));
+    assert_eq!(output, "");
 }
 
 #[test]
 fn the_unit_is_hardened() {
     let root = unit_root();
-    let said = run(Command::new("systemd-analyze")
+    let output = run(Command::new("systemd-analyze")
         .args(["security", "--no-pager", "--offline=true", "--threshold=15", "--root"])
         .arg(root.path())
         .arg("imirror.service"));
-    assert!(said.contains("Overall exposure level for imirror.service"), "{said}");
+    assert!(output.contains("Overall exposure level for imirror.service"), "{output}");
 }
 
 #[test]
 fn user_and_directories_match_the_unit() {
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(root.path().join("etc")).unwrap();
-    let run_on = |tool: &mut Command, folder: &str| {
-        let there = root.path().join("usr/lib").join(folder);
+    let run_on = |tool: &mut Command, dir: &str| {
+        let there = root.path().join("usr/lib").join(dir);
         std::fs::create_dir_all(&there).unwrap();
-        std::fs::copy(source("deploy").join(folder).join("imirror.conf"), there.join("imirror.conf")).unwrap();
+        std::fs::copy(source("deploy").join(dir).join("imirror.conf"), there.join("imirror.conf")).unwrap();
         run(tool.arg("--root").arg(root.path()).arg("imirror.conf"));
     };
     run_on(&mut Command::new("systemd-sysusers"), "sysusers.d");
@@ -63,10 +63,10 @@ fn user_and_directories_match_the_unit() {
     assert!(users.starts_with("imirror:") && users.contains(":/var/lib/imirror:/usr/sbin/nologin"), "{users}");
     run_on(Command::new("systemd-tmpfiles").arg("--create"), "tmpfiles.d");
     let unit = read("deploy/systemd/imirror.service");
-    for (key, folder) in [("StateDirectory", "var/lib"), ("CacheDirectory", "var/cache")] {
-        let metadata = std::fs::metadata(root.path().join(folder).join("imirror")).unwrap();
+    for (key, dir) in [("StateDirectory", "var/lib"), ("CacheDirectory", "var/cache")] {
+        let metadata = std::fs::metadata(root.path().join(dir).join("imirror")).unwrap();
         let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o777;
-        assert!(unit.contains(&format!("\n{key}=imirror\n{key}Mode=0{mode:o}\n")), "{folder} {mode:o}");
+        assert!(unit.contains(&format!("\n{key}=imirror\n{key}Mode=0{mode:o}\n")), "{dir} {mode:o}");
     }
 }
 
@@ -84,10 +84,10 @@ fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
     });
     let used: String = used.map(|line| line.to_owned() + "\n").collect();
     assert!(used.contains("\nlisten = ") && used.contains("\n[repos.fedora]\n"), "{used}");
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for (name, text) in [("as_it_is.toml", &text), ("used.toml", &used)] {
-        std::fs::write(folder.path().join(name), text).unwrap();
-        run(Command::new(program()).args(["config", "check", "--config"]).arg(folder.path().join(name)));
+        std::fs::write(dir.path().join(name), text).unwrap();
+        run(Command::new(program()).args(["config", "check", "--config"]).arg(dir.path().join(name)));
     }
 }
 
@@ -116,8 +116,8 @@ fn recipes_contain_only_tested_commands() {
 #[test]
 fn invalid_package_is_refused() {
     let build = |arguments: &[&str]| {
-        let ran = Command::new(source("deploy/packages")).args(arguments).output().unwrap();
-        (ran.status.code(), String::from_utf8(ran.stderr).unwrap())
+        let output = Command::new(source("deploy/packages")).args(arguments).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     let nowhere = Path::new("/nonexistent/imirror").to_str().unwrap();
     for (arguments, code, words) in [
@@ -126,7 +126,7 @@ fn invalid_package_is_refused() {
         (&["--version", "one", "--binary", program().to_str().unwrap()], 2, "invalid version `one`"),
         (&["snap"], 2, "unknown argument `snap`"),
     ] {
-        let (ended, said) = build(arguments);
-        assert!(ended == Some(code) && said.contains(words), "{arguments:?}: {ended:?} {said}");
+        let (ended, message) = build(arguments);
+        assert!(ended == Some(code) && message.contains(words), "{arguments:?}: {ended:?} {message}");
     }
 }

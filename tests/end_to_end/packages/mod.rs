@@ -151,7 +151,7 @@ pub(super) fn debian() -> Family {
 }
 
 fn fedora() -> Family {
-    let [install, start, remove, folders, user] = recipe("Fedora, openSUSE and derivatives");
+    let [install, start, remove, dirs, user] = recipe("Fedora, openSUSE and derivatives");
     Family {
         kind: "rpm",
         // One dummy package represents this machine's packages and provides the libraries that the binary needs.
@@ -172,7 +172,7 @@ fn fedora() -> Family {
         },
         install: vec![install, start],
         version: "rpm -q --qf '%{VERSION}-%{RELEASE}' imirror",
-        purge: vec![remove.clone(), folders, user],
+        purge: vec![remove.clone(), dirs, user],
         remove,
         repository: rpm_repository,
         client: "mkdir -p /etc/yum.repos.d
@@ -184,7 +184,7 @@ fn fedora() -> Family {
 }
 
 /// A machine on which to install a package, on a LAN with an existing node and an origin that counts bytes.
-pub(super) struct Trial {
+pub(super) struct PackageFixture {
     family: Family,
     /// The command that runs imirror on the machine.
     program: &'static str,
@@ -197,7 +197,7 @@ pub(super) struct Trial {
     lan: Lan,
 }
 
-impl Trial {
+impl PackageFixture {
     pub(super) fn new(family: Family) -> Self {
         Self::of_system(Path::new("/"), family)
     }
@@ -280,12 +280,12 @@ impl Trial {
     /// Asserts that an unprivileged user gets an explanation and changes nothing while the service is installed.
     pub(super) fn is_for_root(&self) {
         let token = self.site()["token"].as_str().unwrap().to_owned();
-        for verb in ["site show", "site new", &format!("join {token}")] {
+        for subcommand in ["site show", "site new", &format!("join {token}")] {
             let line =
-                format!("setpriv --reuid 65534 --regid 65534 --clear-groups env HOME=/tmp/person imirror {verb}");
-            let ran = self.machine.command(&line).output().unwrap();
-            let said = String::from_utf8_lossy(&ran.stderr);
-            assert!(!ran.status.success() && said.contains("sudo"), "{verb}: {said}");
+                format!("setpriv --reuid 65534 --regid 65534 --clear-groups env HOME=/tmp/person imirror {subcommand}");
+            let output = self.machine.command(&line).output().unwrap();
+            let message = String::from_utf8_lossy(&output.stderr);
+            assert!(!output.status.success() && message.contains("sudo"), "{subcommand}: {message}");
         }
         assert!(!self.machine.path("/tmp/person").exists());
     }
@@ -293,9 +293,10 @@ impl Trial {
     /// Asserts that `imirror install` and `imirror uninstall` refuse to change a packaged installation.
     fn is_for_its_package_manager(&self) {
         for line in ["imirror uninstall", "imirror install"] {
-            let ran = self.machine.command(line).output().unwrap();
-            let (said, command) = (String::from_utf8_lossy(&ran.stderr), self.family.remove.split(" imirror").next());
-            assert!(!ran.status.success() && said.contains(command.unwrap()), "{line}: {said}");
+            let output = self.machine.command(line).output().unwrap();
+            let (message, command) =
+                (String::from_utf8_lossy(&output.stderr), self.family.remove.split(" imirror").next());
+            assert!(!output.status.success() && message.contains(command.unwrap()), "{line}: {message}");
         }
         assert!(self.machine.succeeds("systemctl is-active imirror"));
     }
@@ -311,8 +312,8 @@ impl Trial {
         let shown = self.site();
         let [line] = recipe::<1>("A second node");
         assert!(line.contains("im1…"));
-        let said = self.machine.shell(&line.replace("im1…", shown["token"].as_str().unwrap()));
-        assert!(said.contains(shown["id"].as_str().unwrap()), "{said}");
+        let output = self.machine.shell(&line.replace("im1…", shown["token"].as_str().unwrap()));
+        assert!(output.contains(shown["id"].as_str().unwrap()), "{output}");
         assert_eq!(self.machine.shell("stat -c '%U:%G %a' /var/lib/imirror/token"), "imirror:imirror 600\n");
         self.is_member();
         let logged = self.machine.shell("journalctl -u imirror");
@@ -390,8 +391,8 @@ impl Trial {
         let (done, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
         let ask = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
-            let answer = request_over(Connection::over(stream), "GET", "/-/health", "kept", &["Connection: close"]);
-            assert_eq!(answer.status, 200);
+            let response = request_over(Connection::over(stream), "GET", "/-/health", "kept", &["Connection: close"]);
+            assert_eq!(response.status, 200);
             answered.fetch_add(1, Ordering::SeqCst);
         };
         let before = self.machine.shell("systemctl show -P MainPID imirror");
@@ -489,12 +490,12 @@ impl Trial {
 
 #[test]
 fn deb_package_works_from_installation_to_removal() {
-    Trial::new(debian()).life();
+    PackageFixture::new(debian()).life();
 }
 
 #[test]
 fn installed_node_is_reachable_through_firewalls() {
-    let trial = Trial::new(debian());
+    let trial = PackageFixture::new(debian());
     trial.install("0.1.0", "");
     trial.join();
     trial.passes_firewalls();
@@ -502,7 +503,7 @@ fn installed_node_is_reachable_through_firewalls() {
 
 #[test]
 fn rpm_package_works_from_installation_to_removal() {
-    let trial = Trial::new(fedora());
+    let trial = PackageFixture::new(fedora());
     trial.life();
     // Repeat with the family's other package manager, which cannot see the packages in Debian's database, and with a
     // different cache directory.

@@ -7,14 +7,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use imirror_tests::content;
-use imirror_tests::http::{Answer, Connection};
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::{Node, free_port};
-use imirror_tests::origin::{Origin, Page, Trouble};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256;
 use imirror_tests::squid::Squid;
 use rustix::net::{AddressFamily, SocketType};
 
-use super::{package, put, right, snippet};
+use super::{assert_body, package, put, snippet};
 
 /// Starts a node in front of the proxy at `central`. Also returns the address to which clients connect.
 fn front(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {
@@ -36,10 +36,10 @@ fn from(address: [u8; 4], to: SocketAddr) -> TcpStream {
 const CLIENT: [u8; 4] = [127, 0, 0, 9];
 const LOGIN: &str = "Proxy-Authorization: Basic YW5uYTpwdw==\r\n";
 
-fn get(connection: &mut Connection, url: &str, fields: &str) -> Answer {
+fn get(connection: &mut Connection, url: &str, headers: &str) -> Response {
     let host = url.split('/').nth(2).unwrap();
-    connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n{fields}\r\n"));
-    connection.answer(false).expect("an answer")
+    connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n"));
+    connection.read_response(false).expect("an answer")
 }
 
 /// Creates a Squid with the user `anna` and the configuration that the node generates.
@@ -77,13 +77,13 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
         let mut client = Connection::over(from(CLIENT, listen));
         let refused = get(&mut client, &origin.url("/news"), "");
         assert!(
-            refused.status == 407 && refused.field("proxy-authenticate") == Some("Basic realm=\"lab\""),
+            refused.status == 407 && refused.header("proxy-authenticate") == Some("Basic realm=\"lab\""),
             "{refused:?}"
         );
         for _ in 0..2 {
-            right(&get(&mut client, &origin.url("/news"), LOGIN), b"news");
+            assert_body(&get(&mut client, &origin.url("/news"), LOGIN), b"news");
             // Clients without a password still get packages.
-            right(&get(&mut client, &origin.url(&package(1)), ""), &body);
+            assert_body(&get(&mut client, &origin.url(&package(1)), ""), &body);
             let upload = "abc".repeat(1_000_000);
             client.send(&format!(
                 "POST {} HTTP/1.1\r\nHost: a\r\n{LOGIN}Content-Length: {}\r\nExpect: 100-continue\r\n\r\n",
@@ -91,15 +91,18 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
                 upload.len()
             ));
             client.send(&upload);
-            let answer = client.answer(false).unwrap();
-            let answer = if answer.status == 100 { client.answer(false).unwrap() } else { answer };
-            assert_eq!((answer.status, answer.body), (201, format!("POST {}", sha256(upload.as_bytes())).into_bytes()));
+            let response = client.read_response(false).unwrap();
+            let response = if response.status == 100 { client.read_response(false).unwrap() } else { response };
+            assert_eq!(
+                (response.status, response.body),
+                (201, format!("POST {}", sha256(upload.as_bytes())).into_bytes())
+            );
         }
         drop(client);
         let logged = squid.logged(&origin.url("/news"), 5);
         assert_eq!((&*logged[2], &*logged[7]), ("127.0.0.9", "anna"), "{by}");
         assert!(!squid.file("access.log").contains(".deb"));
-        assert!(origin.seen(&package(1))[0].fields["via"].contains("(imirror)"));
+        assert!(origin.requests(&package(1))[0].headers["via"].contains("(imirror)"));
         origin.remove(&package(1));
     }
 }
@@ -114,10 +117,10 @@ fn packages_can_require_a_login_that_squid_checks_once() {
     for _ in 0..3 {
         let mut client = Connection::over(from(CLIENT, listen));
         let refused = get(&mut client, &origin.url(&package(1)), "");
-        assert!(refused.status == 407 && refused.field("proxy-authenticate").is_some(), "{refused:?}");
+        assert!(refused.status == 407 && refused.header("proxy-authenticate").is_some(), "{refused:?}");
         let wrong = get(&mut client, &origin.url(&package(1)), "Proxy-Authorization: Basic YW5uYTpubw==\r\n");
         assert_eq!(wrong.status, 407);
-        right(&get(&mut client, &origin.url(&package(1)), LOGIN), &body);
+        assert_body(&get(&mut client, &origin.url(&package(1)), LOGIN), &body);
     }
     squid.logged(&origin.url(&package(1)), 3);
     assert_eq!(origin.sent(".deb"), body.len(), "for a verdict nothing is fetched");
@@ -162,7 +165,7 @@ fn expect(stream: &mut TcpStream, text: &str) {
 fn every_byte_arrives_as_it_was_sent() {
     let (origin, central) = (Origin::start(), Central::new());
     let (_node, listen) = front(&origin, &central.address(), "");
-    for (request, answer, more) in [
+    for (request, response, more) in [
         (
             "GET ftp://example.org/pub/ HTTP/1.1\r\nhOST:example.org\r\n\r\n",
             "HTTP/1.1 200 Gatewaying\r\n\r\n<html>",
@@ -192,8 +195,8 @@ fn every_byte_arrives_as_it_was_sent() {
         let expected =
             format!("PROXY TCP4 127.0.0.9 127.0.0.1 {} {}\r\n", client.local_addr().unwrap().port(), listen.port());
         assert_eq!(introduction, expected);
-        squid.write_all(answer.as_bytes()).unwrap();
-        expect(&mut client, answer);
+        squid.write_all(response.as_bytes()).unwrap();
+        expect(&mut client, response);
         client.write_all(more.as_bytes()).unwrap();
         expect(&mut squid, more);
         drop(squid);
@@ -212,19 +215,19 @@ fn pipelined_requests_get_responses_in_order() {
     client.send(&[page, &package, &package, page, &package].concat());
     let (mut squid, _) = central.accept(page);
     squid.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").unwrap();
-    right(&client.answer(false).unwrap(), b"1");
-    right(&client.answer(false).unwrap(), &body);
-    right(&client.answer(false).unwrap(), &body);
+    assert_body(&client.read_response(false).unwrap(), b"1");
+    assert_body(&client.read_response(false).unwrap(), &body);
+    assert_body(&client.read_response(false).unwrap(), &body);
     expect(&mut squid, page);
     squid.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n2\r\n0\r\n\r\n").unwrap();
-    assert_eq!(client.answer(false).unwrap().status, 200);
-    right(&client.answer(false).unwrap(), &body);
+    assert_eq!(client.read_response(false).unwrap().status, 200);
+    assert_body(&client.read_response(false).unwrap(), &body);
     client.send(page);
     expect(&mut squid, page);
     squid.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 1\r\n\r\n3").unwrap();
-    right(&client.answer(false).unwrap(), b"3");
+    assert_body(&client.read_response(false).unwrap(), b"3");
     assert_eq!(squid.read(&mut [0]).unwrap(), 0, "the response announced the end of the connection");
-    assert!(client.answer(false).is_none());
+    assert!(client.read_response(false).is_none());
 }
 
 #[test]
@@ -237,9 +240,9 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
         let asked = scope.spawn(|| ask("http://example.org/"));
         // Close the connection without a response, as Squid does for an unknown node.
         drop(central.0.accept().unwrap());
-        let answer = asked.join().unwrap();
-        let text = String::from_utf8_lossy(&answer.body);
-        assert!(answer.status == 502 && text.contains("squid-config --kind front"), "{answer:?} {text}");
+        let response = asked.join().unwrap();
+        let text = String::from_utf8_lossy(&response.body);
+        assert!(response.status == 502 && text.contains("squid-config --kind front"), "{response:?} {text}");
     });
     // The proxy hangs and the client disconnects. The node must pass the disconnection on.
     let client = from(CLIENT, listen);
@@ -249,10 +252,10 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
     assert_eq!(squid.read(&mut [0]).unwrap_or(0), 0);
     let address = central.address();
     drop((central, squid));
-    let answer = ask("http://example.org/");
-    let text = String::from_utf8_lossy(&answer.body);
-    assert!(answer.status == 502 && text.contains(&address) && text.contains("refused"), "{answer:?} {text}");
-    right(&ask(&origin.url(&package(1))), &body);
+    let response = ask("http://example.org/");
+    let text = String::from_utf8_lossy(&response.body);
+    assert!(response.status == 502 && text.contains(&address) && text.contains("refused"), "{response:?} {text}");
+    assert_body(&ask(&origin.url(&package(1))), &body);
     assert!(node.status()["errors"].to_string().contains(&address));
 }
 
@@ -269,11 +272,11 @@ fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
         let _hanging = central.0.accept().unwrap();
         let (mut squid, _) = central.accept(&format!("GET {}", origin.url(&package(1))));
         squid.write_all(b"HTTP/1.1 504 Not cached\r\nContent-Length: 0\r\n\r\n").unwrap();
-        right(&asked.join().unwrap(), &body);
+        assert_body(&asked.join().unwrap(), &body);
         let ended = squid.read_to_end(&mut Vec::new());
         assert!(ended.is_ok(), "nothing else needs the connection: {ended:?}");
     });
-    right(&get(&mut client, &origin.url(&package(1)), LOGIN), &body);
+    assert_body(&get(&mut client, &origin.url(&package(1)), LOGIN), &body);
 }
 
 #[test]
@@ -286,11 +289,11 @@ fn squid_restart_and_missing_node_configuration_are_handled() {
     let url = origin.url("/news");
     let open = || Connection::over(from(CLIENT, listen));
     let mut idle = open();
-    right(&get(&mut idle, &url, LOGIN), b"news");
+    assert_body(&get(&mut idle, &url, LOGIN), b"news");
     squid.stop();
     assert_eq!(get(&mut open(), &url, LOGIN).status, 502);
     start(&mut squid, central);
-    right(&get(&mut idle, &url, LOGIN), b"news");
+    assert_body(&get(&mut idle, &url, LOGIN), b"news");
     let doctor = || String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(doctor().contains(&format!("{central} accepts this node")), "{}", doctor());
 
@@ -299,8 +302,8 @@ fn squid_restart_and_missing_node_configuration_are_handled() {
     {
         squid.configure(&format!("http_port {central}{port}\nhttp_access allow all\n"));
         start(&mut squid, central);
-        let said = doctor();
-        assert!(said.contains(why) && said.contains("squid-config --kind front"), "{said}");
+        let output = doctor();
+        assert!(output.contains(why) && output.contains("squid-config --kind front"), "{output}");
         squid.stop();
     }
 }
@@ -318,14 +321,14 @@ fn clients_that_disconnect_halfway_do_no_harm() {
 
     // The node finishes an abandoned download for the next client.
     let body = content(2, 3_000_000);
-    origin.put(&package(2), Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
+    origin.put(&package(2), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let mut client = Connection::over(from(CLIENT, listen));
     client.send(&format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(2))));
-    assert!(client.head().unwrap().0 == 200 && client.read(500_000) == body[..500_000]);
+    assert!(client.read_head().unwrap().0 == 200 && client.read(500_000) == body[..500_000]);
     drop(client);
     origin.release();
     node.wait_for_objects(1);
-    right(&get(&mut Connection::over(from(CLIENT, listen)), &origin.url(&package(2)), ""), &body);
+    assert_body(&get(&mut Connection::over(from(CLIENT, listen)), &origin.url(&package(2)), ""), &body);
     assert_eq!(origin.sent(&package(2)), body.len());
 }
 
@@ -339,9 +342,9 @@ fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
             Node::start(&[origin.address()], &section)
         };
         let _nodes = (config(one, other), config(other, one));
-        let answer = get(&mut Connection::over(from(CLIENT, one)), "http://example.org/", "");
-        let text = String::from_utf8_lossy(&answer.body);
-        assert!(answer.status == 508 && text.contains("[central_proxy] address"), "{answer:?} {text}");
+        let response = get(&mut Connection::over(from(CLIENT, one)), "http://example.org/", "");
+        let text = String::from_utf8_lossy(&response.body);
+        assert!(response.status == 508 && text.contains("[central_proxy] address"), "{response:?} {text}");
     }
 }
 
@@ -350,23 +353,23 @@ fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
     let (origin, central) = (Origin::start(), Central::new());
     let (_node, listen) = front(&origin, &central.address(), "");
     let body = content(1, 3_000_000);
-    origin.put(&package(1), Page::new(body.clone()).with(Trouble::StallAt(1_000_000)));
+    origin.put(&package(1), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
     let request = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(1)));
     let mut client = Connection::over(from(CLIENT, listen));
     client.send(&[page, &request].concat());
     let (mut squid, _) = central.accept(page);
     squid.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
-    assert_eq!(client.answer(false).unwrap().status, 204);
-    assert_eq!(client.head().unwrap().0, 200);
+    assert_eq!(client.read_response(false).unwrap().status, 204);
+    assert_eq!(client.read_head().unwrap().0, 200);
     drop(squid);
     client.send(&[&request, page].concat());
     origin.release();
     assert!(client.read(body.len()) == body);
-    right(&client.answer(false).unwrap(), &body);
+    assert_body(&client.read_response(false).unwrap(), &body);
     let (mut squid, _) = central.accept(page);
     squid.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
-    assert_eq!(client.answer(false).unwrap().status, 204);
+    assert_eq!(client.read_response(false).unwrap().status, 204);
 }
 
 #[test]
@@ -378,7 +381,7 @@ fn last_response_arrives_whole_despite_unread_requests() {
     let request = format!("GET {} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n", origin.url(&package(1)));
     let mut client = Connection::over(from(CLIENT, listen));
     client.send(&request.repeat(200));
-    right(&client.answer(false).unwrap(), &body);
+    assert_body(&client.read_response(false).unwrap(), &body);
 }
 
 #[test]
@@ -396,12 +399,12 @@ fn forwarded_for_mode_lets_no_client_choose_its_address() {
     ] {
         let mut client = Connection::over(from(CLIENT, listen));
         client.send(&format!("{ambiguous}GET {url} HTTP/1.1\r\nHost: a\r\n{LOGIN}"));
-        assert_eq!(client.answer(false).unwrap().status, 400, "{ambiguous:?}");
-        assert!(client.answer(false).is_none());
+        assert_eq!(client.read_response(false).unwrap().status, 400, "{ambiguous:?}");
+        assert!(client.read_response(false).is_none());
     }
     // Squid trusts this client's address, because it is also the node's address.
     let mut client = Connection::over(from([127, 0, 0, 1], listen));
-    right(&get(&mut client, &url, &format!("{LOGIN}X-Forwarded-For: 127.0.0.77\r\n")), b"news");
+    assert_body(&get(&mut client, &url, &format!("{LOGIN}X-Forwarded-For: 127.0.0.77\r\n")), b"news");
     assert_eq!(squid.logged(&url, 1)[2], "127.0.0.1");
 }
 
@@ -425,9 +428,9 @@ fn verdicts_follow_squids_rules_for_each_server_and_method() {
     let [body, ..] = [&origin, &blocked, &redirected].map(|origin| put(origin, 1));
     let mut client = Connection::over(from(CLIENT, listen));
     for _ in 0..2 {
-        right(&get(&mut client, &origin.url(&package(1)), ""), &body);
+        assert_body(&get(&mut client, &origin.url(&package(1)), ""), &body);
         client.send(&format!("HEAD {} HTTP/1.1\r\nHost: a\r\n\r\n", blocked.url(&package(1))));
-        assert_eq!(client.answer(true).unwrap().status, 403);
+        assert_eq!(client.read_response(true).unwrap().status, 403);
         let refused = get(&mut client, &blocked.url(&package(1)), "");
         assert!(refused.status == 403 && refused.complete && !refused.body.is_empty(), "{refused:?}");
         assert_eq!(get(&mut client, &redirected.url(&package(1)), "").status, 302);

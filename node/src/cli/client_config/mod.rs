@@ -12,13 +12,13 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::{WrongUsage, local_address, site_addresses, write};
-use crate::config::Loaded;
+use super::{UsageError, local_address, site_addresses, write};
+use crate::config::LoadedConfig;
 use crate::family::{Client, clients};
 use crate::server::setup;
 
 #[derive(Debug, Args)]
-pub(super) struct Options {
+pub(super) struct ClientConfigArgs {
     /// Use this node. Repeat the option in order of preference (default: the local node and its peers).
     #[arg(long, value_name = "HOST:PORT")]
     node: Vec<String>,
@@ -45,23 +45,23 @@ pub(super) fn package_manager() -> impl TypedValueParser<Value = &'static Client
     PossibleValuesParser::new(clients().map(|client| client.name)).try_map(find)
 }
 
-impl Options {
+impl ClientConfigArgs {
     /// Returns whether `--apply` or `--undo` was given, even as a dry run.
-    fn changes(&self) -> bool {
+    fn modifies_system(&self) -> bool {
         self.apply || self.undo
     }
 
     /// Returns the first `--node` argument as a validated `HOST:PORT`, if there is one.
-    pub(super) fn first_node(&self) -> Result<Option<String>, WrongUsage> {
-        self.node.first().map(|node| node_name(node)).transpose().map_err(WrongUsage)
+    pub(super) fn first_node(&self) -> Result<Option<String>, UsageError> {
+        self.node.first().map(|node| node_name(node)).transpose().map_err(UsageError)
     }
 
     /// Rejects flags that have no effect without `--apply` or `--undo`.
-    fn check(&self) -> Result<(), WrongUsage> {
+    fn check(&self) -> Result<(), UsageError> {
         let is_in_vain = self.dry_run || !self.base.is_empty() || self.root != Path::new("/");
-        match self.changes() || !is_in_vain {
+        match self.modifies_system() || !is_in_vain {
             true => Ok(()),
-            false => Err(WrongUsage("--dry-run, --root and --base require --apply or --undo".into())),
+            false => Err(UsageError("--dry-run, --root and --base require --apply or --undo".into())),
         }
     }
 }
@@ -69,13 +69,13 @@ impl Options {
 /// Runs the subcommand, which either prints the client configuration or applies or reverts it.
 pub(super) fn dispatch(
     client: &Client,
-    options: &Options,
-    load: impl Fn() -> anyhow::Result<Loaded>,
+    options: &ClientConfigArgs,
+    load: impl Fn() -> anyhow::Result<LoadedConfig>,
 ) -> anyhow::Result<ExitCode> {
     options.check()?;
-    if !options.changes() {
+    if !options.modifies_system() {
         let node = options.first_node()?.map_or_else(|| load().map(|loaded| local_address(&loaded)), Ok)?;
-        write(&setup::by_hand(client, &node))?;
+        write(&setup::manual_setup(client, &node))?;
         return Ok(ExitCode::SUCCESS);
     }
     let nodes = match options.apply && options.node.is_empty() {
@@ -89,7 +89,7 @@ pub(super) fn dispatch(
 
 /// Builds the command that runs the setup script. The shell reads the script from an in-memory file, so that the script
 /// can save a copy of itself on the client.
-fn script(client: &Client, options: &Options, nodes: &[String]) -> anyhow::Result<Command> {
+fn script(client: &Client, options: &ClientConfigArgs, nodes: &[String]) -> anyhow::Result<Command> {
     let mut file = File::from(
         memfd_create("imirror-setup", MemfdFlags::CLOEXEC)
             .context("cannot create an in-memory file for the setup script")?,

@@ -19,8 +19,8 @@ use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::disk::{self, Space};
 use crate::repository::signature;
-use crate::server::front::Central;
-use crate::upstream::{Own, Upstreams};
+use crate::server::front::CentralProxyClient;
+use crate::upstream::{ListenAddress, Upstreams};
 
 /// Recommended minimum for the open file limit. It covers upstream connections and served files with some headroom.
 const FILES_MIN: u64 = 16 * 1024;
@@ -29,12 +29,12 @@ const FILES_MIN: u64 = 16 * 1024;
 const UDP_BUFFER_MIN: u64 = 4 << 20;
 
 /// Limits for the UDP check: the number of nodes to probe, the timeout per attempt, and the number of attempts.
-const OTHERS_MAX: usize = 8;
-const UDP_PATIENCE: Duration = Duration::from_millis(500);
+const PEERS_MAX: usize = 8;
+const UDP_TIMEOUT: Duration = Duration::from_millis(500);
 const UDP_TRIES: usize = 2;
 
 /// Timeout for the parent proxy check.
-const PROXY_PATIENCE: Duration = Duration::from_secs(3);
+const PROXY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The start of 2026 as a Unix time. A clock that shows an earlier date is wrong.
 const CLOCK_MIN_SECONDS: u64 = 1_767_225_600;
@@ -59,43 +59,45 @@ pub(super) struct Finding {
 
 impl Finding {
     /// Returns the problem and its remedy, or `None` if the check passed.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<String> {
         (self.verdict != Verdict::Ok).then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
     }
 }
 
 /// Runs all checks, in the order in which a node needs the resources.
-pub(super) fn examine(config: &Config) -> Vec<Finding> {
+pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     let is_running = UnixStream::connect(&config.socket).is_ok();
     let servers = name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     let silent: Vec<String> = servers.iter().filter(|server| !resolves(server)).cloned().collect();
-    let is_service = Path::new(install::UNIT).exists() && config.socket == Path::new(control::OF_THE_SERVICE);
-    let folder = |what, path| {
-        let of_service = if is_service { service::folder(what, path) } else { None };
-        of_service.unwrap_or_else(|| folder(what, path))
+    let is_service = Path::new(install::UNIT).exists() && config.socket == Path::new(control::SERVICE_SOCKET);
+    let dir = |what, path| {
+        let of_service = if is_service { service::write_problem(what, path) } else { None };
+        of_service.unwrap_or_else(|| check_dir(what, path))
     };
     let mut findings = vec![
-        mapped(folder("cache folder", &config.cache_dir), &config.cache_dir),
-        folder("state folder", &config.state_dir),
-        room(existing(&config.cache_dir).and_then(|folder| disk::space(folder).ok())),
-        port(config, is_running),
-        files(rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum),
-        clock(Clock::system().now().unix_seconds()),
-        roots(),
-        names(config, &servers, &silent),
-        parent(config),
-        udp_buffers(std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default().trim().parse().ok()),
-        network::multicast(config),
-        network::firewall(config),
-        udp_to_nodes(&known_nodes(config)),
+        check_mmap(dir("cache folder", &config.cache_dir), &config.cache_dir),
+        dir("state folder", &config.state_dir),
+        check_disk_space(nearest_existing_dir(&config.cache_dir).and_then(|dir| disk::space(dir).ok())),
+        check_port(config, is_running),
+        check_file_limit(rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum),
+        check_clock(Clock::system().now().unix_seconds()),
+        check_ca_roots(),
+        check_dns(config, &servers, &silent),
+        check_parent_proxy(config),
+        check_udp_buffers(
+            std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default().trim().parse().ok(),
+        ),
+        network::check_multicast(config),
+        network::check_firewall(config),
+        check_udp_to_nodes(&known_nodes(config)),
     ];
-    findings.extend(central(config));
+    findings.extend(check_central_proxy(config));
     if is_running {
-        findings.extend(running::examine(&config.socket));
+        findings.extend(running::check_running_node(&config.socket));
     } else if is_service {
         findings.insert(0, stopped_service());
     }
-    findings.extend(config.repos.iter().filter_map(|(name, repo)| Some(keyring(name, repo.keyring.as_deref()?))));
+    findings.extend(config.repos.iter().filter_map(|(name, repo)| Some(check_keyring(name, repo.keyring.as_deref()?))));
     findings
 }
 
@@ -106,8 +108,8 @@ fn stopped_service() -> Finding {
     warn("service", "the imirror service is installed but not running", advice)
 }
 
-fn keyring(name: &str, path: &Path) -> Finding {
-    match signature::examine(path) {
+fn check_keyring(name: &str, path: &Path) -> Finding {
+    match signature::self_test(path) {
         Ok(()) => ok("keyring", format!("{} can verify the signatures of {name}", path.display())),
         Err(why) => fail(
             "keyring",
@@ -117,11 +119,11 @@ fn keyring(name: &str, path: &Path) -> Finding {
     }
 }
 
-pub(super) fn is_well(findings: &[Finding]) -> bool {
+pub(super) fn all_passed(findings: &[Finding]) -> bool {
     findings.iter().all(|finding| finding.verdict != Verdict::Fail)
 }
 
-pub(super) fn screen(findings: &[Finding]) -> String {
+pub(super) fn format_findings(findings: &[Finding]) -> String {
     let lines = findings.iter().map(|finding| {
         let mark = match finding.verdict {
             Verdict::Ok => "ok  ",
@@ -150,11 +152,11 @@ fn fail(what: &'static str, found: impl Into<String>, advice: &'static str) -> F
 }
 
 /// Returns `path` or its nearest ancestor that is an existing directory.
-fn existing(path: &Path) -> Option<&Path> {
-    path.ancestors().find(|folder| folder.is_dir())
+fn nearest_existing_dir(path: &Path) -> Option<&Path> {
+    path.ancestors().find(|dir| dir.is_dir())
 }
 
-fn folder(what: &'static str, path: &Path) -> Finding {
+fn check_dir(what: &'static str, path: &Path) -> Finding {
     let shown = path.display();
     let advice = "Make it writable for the user that runs imirror, or set another directory in the configuration.";
     if path.exists() && !path.is_dir() {
@@ -163,7 +165,7 @@ fn folder(what: &'static str, path: &Path) -> Finding {
     if let Err(error) = path.try_exists() {
         return fail(what, format!("cannot access {shown}: {error}"), advice);
     }
-    let Some(nearest) = existing(path) else { return missing(what, path) };
+    let Some(nearest) = nearest_existing_dir(path) else { return missing(what, path) };
     let writable = rustix::fs::access(nearest, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK);
     match writable {
         Ok(()) if nearest == path => ok(what, format!("{shown} is writable")),
@@ -186,18 +188,18 @@ fn missing(what: &'static str, path: &Path) -> Finding {
 }
 
 /// Turns a passed directory check into a warning if the file system cannot map files, which makes serving slower.
-fn mapped(folder: Finding, path: &Path) -> Finding {
-    if folder.verdict != Verdict::Ok || !disk::maps_files(path).is_ok_and(|maps| !maps) {
-        return folder;
+fn check_mmap(dir: Finding, path: &Path) -> Finding {
+    if dir.verdict != Verdict::Ok || !disk::supports_mmap(path).is_ok_and(|maps| !maps) {
+        return dir;
     }
     let found = format!(
         "{} is on a file system that does not support memory-mapped files, which increases CPU usage",
         path.display()
     );
-    warn(folder.what, found, "Set `cache_dir` to a directory on a local disk if the node is too slow.")
+    warn(dir.what, found, "Set `cache_dir` to a directory on a local disk if the node is too slow.")
 }
 
-fn room(space: Option<Space>) -> Finding {
+fn check_disk_space(space: Option<Space>) -> Finding {
     let advice = "Free some disk space, or move `cache_dir` to a larger file system. The node always leaves 5% free.";
     match space {
         None => {
@@ -209,7 +211,7 @@ fn room(space: Option<Space>) -> Finding {
     }
 }
 
-pub(super) fn port(config: &Config, is_running: bool) -> Finding {
+pub(super) fn check_port(config: &Config, is_running: bool) -> Finding {
     let listen = config.listen;
     if is_running {
         return ok("port", format!("a node is running and listening on {listen}"));
@@ -223,7 +225,7 @@ pub(super) fn port(config: &Config, is_running: bool) -> Finding {
     }
 }
 
-fn files(most: Option<u64>) -> Finding {
+fn check_file_limit(most: Option<u64>) -> Finding {
     match most {
         Some(most) if most < FILES_MIN => {
             let advice = "Raise the limit: LimitNOFILE=65536 in the unit, or `ulimit -n 65536`.";
@@ -234,7 +236,7 @@ fn files(most: Option<u64>) -> Finding {
     }
 }
 
-fn clock(now_seconds: u64) -> Finding {
+fn check_clock(now_seconds: u64) -> Finding {
     if now_seconds >= CLOCK_MIN_SECONDS {
         return ok("clock", "the date is plausible");
     }
@@ -245,12 +247,12 @@ fn clock(now_seconds: u64) -> Finding {
     )
 }
 
-fn roots() -> Finding {
+fn check_ca_roots() -> Finding {
     let found = rustls_native_certs::load_native_certs();
-    certificates(found.certs.len(), found.errors.first().map(ToString::to_string))
+    check_certificates(found.certs.len(), found.errors.first().map(ToString::to_string))
 }
 
-fn certificates(count: usize, error: Option<String>) -> Finding {
+fn check_certificates(count: usize, error: Option<String>) -> Finding {
     match count {
         0 => {
             let advice = "Install the ca-certificates package, or set SSL_CERT_FILE.";
@@ -262,7 +264,7 @@ fn certificates(count: usize, error: Option<String>) -> Finding {
 }
 
 /// Checks the name servers. `silent` lists those that did not respond.
-fn names(config: &Config, servers: &[String], silent: &[String]) -> Finding {
+fn check_dns(config: &Config, servers: &[String], silent: &[String]) -> Finding {
     match (servers, silent, &config.upstream.proxy) {
         ([], _, None) => {
             let advice = "Add a name server to /etc/resolv.conf, or set `[upstream] proxy` so that the parent proxy resolves names.";
@@ -286,15 +288,15 @@ fn name_servers(resolv_conf: &str) -> Vec<String> {
 /// Returns whether a name server responds to a query for the root NS records (RFC 1035, section 4.1), which every
 /// resolver knows.
 fn resolves(server: &str) -> bool {
-    const QUESTION: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+    const QUERY: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
     let addresses = (server, 53).to_socket_addrs();
-    addresses.is_ok_and(|mut addresses| addresses.any(|address| answers_by_udp(address, &QUESTION)))
+    addresses.is_ok_and(|mut addresses| addresses.any(|address| responds_over_udp(address, &QUERY)))
 }
 
 /// Checks the parent proxy with the node's own client, including TLS.
-fn parent(config: &Config) -> Finding {
+fn check_parent_proxy(config: &Config) -> Finding {
     let Some(proxy) = &config.upstream.proxy else { return ok("parent proxy", "none configured") };
-    match wait_for(async { upstreams(config).ask_parent(proxy, PROXY_PATIENCE).await }) {
+    match wait_for(async { upstreams(config).probe_parent(proxy, PROXY_TIMEOUT).await }) {
         Ok(()) => ok("parent proxy", format!("{}:{} accepts requests from this node", proxy.host, proxy.port)),
         Err(why) => fail(
             "parent proxy",
@@ -305,15 +307,15 @@ fn parent(config: &Config) -> Finding {
 }
 
 /// Checks that the central proxy accepts requests that this node forwards for clients.
-fn central(config: &Config) -> Option<Finding> {
+fn check_central_proxy(config: &Config) -> Option<Finding> {
     let address = config.central_proxy.address.as_ref()?;
-    let asked = wait_for(async {
-        match Central::new(&config.central_proxy, upstreams(config)) {
+    let result = wait_for(async {
+        match CentralProxyClient::new(&config.central_proxy, upstreams(config)) {
             Some(central) => central.check().await,
             None => Ok(()),
         }
     });
-    Some(match asked {
+    Some(match result {
         Ok(()) => ok("central proxy", format!("{address} accepts this node")),
         Err(why) => {
             fail("central proxy", why, "Until this is fixed, clients can download packages but no other content.")
@@ -322,20 +324,20 @@ fn central(config: &Config) -> Option<Finding> {
 }
 
 fn upstreams(config: &Config) -> Upstreams {
-    let own = Own { port: config.listen.port(), addresses: Vec::new() };
+    let own = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
     Upstreams::new(&config.upstream, own, Clock::system())
 }
 
-fn wait_for(asking: impl Future<Output = Result<(), Fault>>) -> Result<(), String> {
+fn wait_for(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    let asked = runtime.block_on(asking);
+    let result = runtime.block_on(probe);
     // Dropping the runtime normally would wait for a DNS lookup that is still blocked.
     runtime.shutdown_background();
-    asked.map_err(|fault| fault.to_string())
+    result.map_err(|fault| fault.to_string())
 }
 
-fn udp_buffers(most: Option<u64>) -> Finding {
+fn check_udp_buffers(most: Option<u64>) -> Finding {
     match most {
         Some(most) if most >= UDP_BUFFER_MIN => ok("UDP buffers", format!("up to {}", bytes(most))),
         Some(most) => {
@@ -351,14 +353,15 @@ fn udp_buffers(most: Option<u64>) -> Finding {
 fn known_nodes(config: &Config) -> Vec<SocketAddr> {
     let met = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
     let named = config.site.seeds.iter().map(String::as_str).chain(met.lines());
-    named.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(OTHERS_MAX).collect()
+    named.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(PEERS_MAX).collect()
 }
 
 /// Checks that other nodes respond over UDP. Nodes communicate over QUIC, which a firewall can block while allowing
 /// clients.
-fn udp_to_nodes(others: &[SocketAddr]) -> Finding {
-    let by_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, UDP_PATIENCE).is_ok();
-    let (heard, silent): (Vec<_>, Vec<_>) = others.iter().partition(|other| answers_by_udp(**other, &greeting()));
+fn check_udp_to_nodes(others: &[SocketAddr]) -> Finding {
+    let by_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, UDP_TIMEOUT).is_ok();
+    let (heard, silent): (Vec<_>, Vec<_>) =
+        others.iter().partition(|other| responds_over_udp(**other, &quic_probe_packet()));
     match silent.into_iter().find(by_tcp) {
         Some(other) => {
             let advice = "Allow UDP on that port in both directions. Until then, the nodes cannot share their caches.";
@@ -379,7 +382,7 @@ fn udp_to_nodes(others: &[SocketAddr]) -> Finding {
 /// Builds a QUIC Initial packet (RFC 9000, section 17.2.2) whose connection ID is too short (section 7.2). A node
 /// rejects it immediately, which produces a response without looking like an attempt to join. An unknown QUIC version
 /// would not work, because nodes ignore such packets.
-fn greeting() -> [u8; 1200] {
+fn quic_probe_packet() -> [u8; 1200] {
     // The packet has a long header, version 1, connection IDs of four and eight bytes, no token, and the payload
     // length.
     let mut packet = [0; 1200];
@@ -389,12 +392,12 @@ fn greeting() -> [u8; 1200] {
     packet
 }
 
-fn answers_by_udp(other: SocketAddr, packet: &[u8]) -> bool {
+fn responds_over_udp(other: SocketAddr, packet: &[u8]) -> bool {
     let asked = || -> std::io::Result<bool> {
         let any: SocketAddr = if other.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
         let socket = UdpSocket::bind(any)?;
         socket.connect(other)?;
-        socket.set_read_timeout(Some(UDP_PATIENCE))?;
+        socket.set_read_timeout(Some(UDP_TIMEOUT))?;
         for _ in 0..UDP_TRIES {
             socket.send(packet)?;
             if socket.recv(&mut [0; 1500]).is_ok() {
@@ -409,10 +412,11 @@ fn answers_by_udp(other: SocketAddr, packet: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{self, Overrides, Surroundings};
+    use crate::config::{self, Overrides, ProcessEnvironment};
 
     fn configuration(settings: &[(&str, &str)]) -> Config {
-        let here = Surroundings { variables: Default::default(), is_root: false, host: "h".into(), root: "/x".into() };
+        let here =
+            ProcessEnvironment { variables: Default::default(), is_root: false, host: "h".into(), root: "/x".into() };
         let settings = settings.iter().map(|(key, value)| ("--set".into(), (*key).into(), (*value).into())).collect();
         config::load(&Overrides { settings, ..Overrides::default() }, &here).unwrap().config
     }
@@ -422,12 +426,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (missing, file) = (dir.path().join("a/b"), dir.path().join("file"));
         std::fs::write(&file, "").unwrap();
-        assert_eq!(folder("x", dir.path()).verdict, Verdict::Ok);
-        assert!(folder("x", &dir.path().join("a")).found.ends_with("a will be created"));
-        let unmounted = folder("x", &missing);
+        assert_eq!(check_dir("x", dir.path()).verdict, Verdict::Ok);
+        assert!(check_dir("x", &dir.path().join("a")).found.ends_with("a will be created"));
+        let unmounted = check_dir("x", &missing);
         assert!(unmounted.found.ends_with("a/b is missing") && unmounted.advice.contains("mounted?"), "{unmounted:?}");
         assert!(!dir.path().join("a").exists());
-        assert_eq!(folder("x", &file).verdict, Verdict::Fail);
+        assert_eq!(check_dir("x", &file).verdict, Verdict::Fail);
     }
 
     #[test]
@@ -437,44 +441,44 @@ mod tests {
         let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let config = configuration(&[("listen", &listen), ("upstream.proxy", &format!("http://{closed}"))]);
         let direct = configuration(&[]);
-        let troubles = [
-            port(&config, false),
-            parent(&config),
-            room(Some(Space { total: 100 << 30, free: 1 << 20 })),
-            room(None),
-            clock(0),
-            certificates(0, None),
+        let problems = [
+            check_port(&config, false),
+            check_parent_proxy(&config),
+            check_disk_space(Some(Space { total: 100 << 30, free: 1 << 20 })),
+            check_disk_space(None),
+            check_clock(0),
+            check_certificates(0, None),
         ];
-        for finding in &troubles {
+        for finding in &problems {
             assert!(finding.verdict == Verdict::Fail && !finding.advice.is_empty(), "{finding:?}");
         }
         let silent = [taken.local_addr().unwrap()];
         let servers = name_servers("# nameserver 192.0.2.1\nsearch x\nnameserver 192.0.2.2\nnameserver  ::1 # x\n");
         assert_eq!(servers, ["192.0.2.2", "::1"]);
         let doubts = [
-            files(Some(1024)),
-            names(&direct, &[], &[]),
-            names(&direct, &servers, &servers[1..]),
-            udp_buffers(Some(212_992)),
-            udp_buffers(None),
-            udp_to_nodes(&silent),
-            udp_to_nodes(&[closed]),
+            check_file_limit(Some(1024)),
+            check_dns(&direct, &[], &[]),
+            check_dns(&direct, &servers, &servers[1..]),
+            check_udp_buffers(Some(212_992)),
+            check_udp_buffers(None),
+            check_udp_to_nodes(&silent),
+            check_udp_to_nodes(&[closed]),
             stopped_service(),
         ];
         for finding in &doubts {
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
         }
-        assert!(!is_well(&troubles) && is_well(&doubts));
+        assert!(!all_passed(&problems) && all_passed(&doubts));
         let fine = [
-            port(&config, true),
-            parent(&direct),
-            room(Some(Space { total: 100 << 30, free: 50 << 30 })),
-            clock(CLOCK_MIN_SECONDS),
-            files(Some(65_536)),
-            names(&config, &[], &[]),
-            names(&direct, &servers, &[]),
-            udp_buffers(Some(8 << 20)),
-            udp_to_nodes(&[]),
+            check_port(&config, true),
+            check_parent_proxy(&direct),
+            check_disk_space(Some(Space { total: 100 << 30, free: 50 << 30 })),
+            check_clock(CLOCK_MIN_SECONDS),
+            check_file_limit(Some(65_536)),
+            check_dns(&config, &[], &[]),
+            check_dns(&direct, &servers, &[]),
+            check_udp_buffers(Some(8 << 20)),
+            check_udp_to_nodes(&[]),
         ];
         for finding in &fine {
             assert!(finding.verdict == Verdict::Ok && finding.advice.is_empty(), "{finding:?}");
@@ -483,8 +487,8 @@ mod tests {
 
     #[test]
     fn the_screen() {
-        let findings = [ok("clock", "the date is plausible"), certificates(0, Some("cannot be read".into()))];
-        insta::assert_snapshot!(screen(&findings), @r##"
+        let findings = [ok("clock", "the date is plausible"), check_certificates(0, Some("cannot be read".into()))];
+        insta::assert_snapshot!(format_findings(&findings), @r##"
 ok    clock           the date is plausible
 FAIL  CA certificates none found (cannot be read), so HTTPS downloads will fail
                       Install the ca-certificates package, or set SSL_CERT_FILE.

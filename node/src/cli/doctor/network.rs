@@ -12,9 +12,9 @@ use crate::config::Config;
 const MDNS: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 
 /// Checks that multicast discovery can work. Sends one empty query, which triggers no responses.
-pub(super) fn multicast(config: &Config) -> Finding {
+pub(super) fn check_multicast(config: &Config) -> Finding {
     if !config.site.mdns {
-        return judge_multicast(None, config.site.seeds.len());
+        return multicast_finding(None, config.site.seeds.len());
     }
     let tried = match discovery::links().as_slice() {
         [] => Err("no interface is connected to a network".to_owned()),
@@ -23,7 +23,7 @@ pub(super) fn multicast(config: &Config) -> Finding {
             .and_then(|()| send_query().map_err(|error| format!("cannot send a packet: {error}")))
             .map(|()| links.join(", ")),
     };
-    judge_multicast(Some(tried), config.site.seeds.len())
+    multicast_finding(Some(tried), config.site.seeds.len())
 }
 
 fn send_query() -> std::io::Result<()> {
@@ -32,7 +32,7 @@ fn send_query() -> std::io::Result<()> {
 }
 
 /// `tried` holds the interfaces that support multicast or the reason for the failure. It is `None` if mDNS is disabled.
-fn judge_multicast(tried: Option<Result<String, String>>, seeds: usize) -> Finding {
+fn multicast_finding(tried: Option<Result<String, String>>, seeds: usize) -> Finding {
     let advice = "If the site has several nodes, add one of the others to `[site] seeds`.";
     match (tried, seeds) {
         (Some(Ok(links)), _) => ok("multicast", format!("works on {links}")),
@@ -56,11 +56,11 @@ enum Firewall {
 }
 
 /// Reports whether a firewall is active. The administrator must check whether its rules allow the node's ports.
-pub(super) fn firewall(config: &Config) -> Finding {
-    judge_firewall(which(), config.listen, config.central_proxy.listen)
+pub(super) fn check_firewall(config: &Config) -> Finding {
+    firewall_finding(detect_firewall(), config.listen, config.central_proxy.listen)
 }
 
-fn which() -> Firewall {
+fn detect_firewall() -> Firewall {
     if succeeds("firewall-cmd", &["--state"]) {
         return Firewall::Firewalld;
     }
@@ -68,10 +68,10 @@ fn which() -> Firewall {
         return Firewall::Ufw;
     }
     match Command::new("nft").args(["list", "chains"]).stdin(Stdio::null()).output() {
-        Ok(told) if told.status.success() && drops_by_default(&String::from_utf8_lossy(&told.stdout)) => {
+        Ok(output) if output.status.success() && drops_by_default(&String::from_utf8_lossy(&output.stdout)) => {
             Firewall::Rules
         }
-        Ok(told) if told.status.success() => Firewall::None,
+        Ok(output) if output.status.success() => Firewall::None,
         Ok(_) => Firewall::Hidden,
         // If `nft` is not installed, there are probably no rules.
         Err(_) => Firewall::None,
@@ -79,8 +79,8 @@ fn which() -> Firewall {
 }
 
 fn succeeds(program: &str, arguments: &[&str]) -> bool {
-    let told = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    told.is_ok_and(|told| told.status.success())
+    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
+    output.is_ok_and(|output| output.status.success())
 }
 
 fn ufw_is_enabled(conf: &str) -> bool {
@@ -93,7 +93,7 @@ fn drops_by_default(chains: &str) -> bool {
 }
 
 /// `front` is the address on which the node accepts clients of the central proxy.
-fn judge_firewall(found: Firewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
+fn firewall_finding(found: Firewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
     let front =
         front.map(|front| format!(", {}/tcp for clients of the central proxy", front.port())).unwrap_or_default();
     let ports = format!("{port}/tcp for clients{front}, {port}/udp and 5353/udp for other nodes", port = listen.port());
@@ -132,11 +132,11 @@ mod tests {
     fn no_multicast_and_no_seeds_gives_warning() {
         let broken = || Some(Err("a packet could not be sent: Network is unreachable".to_owned()));
         for (finding, verdict) in [
-            (judge_multicast(Some(Ok("eth0".into())), 0), Verdict::Ok),
-            (judge_multicast(broken(), 0), Verdict::Warn),
-            (judge_multicast(broken(), 1), Verdict::Ok),
-            (judge_multicast(None, 0), Verdict::Warn),
-            (judge_multicast(None, 2), Verdict::Ok),
+            (multicast_finding(Some(Ok("eth0".into())), 0), Verdict::Ok),
+            (multicast_finding(broken(), 0), Verdict::Warn),
+            (multicast_finding(broken(), 1), Verdict::Ok),
+            (multicast_finding(None, 0), Verdict::Warn),
+            (multicast_finding(None, 2), Verdict::Ok),
         ] {
             assert_eq!((finding.verdict, finding.advice.is_empty()), (verdict, verdict == Verdict::Ok), "{finding:?}");
         }
@@ -145,13 +145,13 @@ mod tests {
     #[test]
     fn firewall_warning_lists_required_ports() {
         let listen = "[::]:3142".parse().unwrap();
-        assert_eq!(judge_firewall(Firewall::None, listen, None).verdict, Verdict::Ok);
+        assert_eq!(firewall_finding(Firewall::None, listen, None).verdict, Verdict::Ok);
         for found in [Firewall::Firewalld, Firewall::Ufw, Firewall::Rules, Firewall::Hidden] {
-            let finding = judge_firewall(found, listen, Some("[::]:3128".parse().unwrap()));
+            let finding = firewall_finding(found, listen, Some("[::]:3128".parse().unwrap()));
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
             assert!(finding.found.contains("3142/tcp") && finding.found.contains("3142/udp"), "{finding:?}");
             assert!(finding.found.contains("3128/tcp for clients of the central proxy"), "{finding:?}");
-            assert_eq!(judge_firewall(found, "127.0.0.1:3142".parse().unwrap(), None).verdict, Verdict::Ok);
+            assert_eq!(firewall_finding(found, "127.0.0.1:3142".parse().unwrap(), None).verdict, Verdict::Ok);
         }
     }
 

@@ -9,18 +9,18 @@ use crate::cli::screen::duration;
 use crate::telemetry::status::{Health, Status};
 
 /// Timeout for requests to the running node. A slower response is reported as a failure.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Queries the node at this control socket for its status and health.
-pub(super) fn examine(socket: &Path) -> Vec<Finding> {
-    let ask = |path| control::ask_within(socket, "GET", path, Some(PATIENCE));
-    let told = || {
-        let status: Status = crate::cli::understood(ask("/-/api/status")?)?;
-        let health: Health = crate::cli::understood(ask("/-/api/health")?)?;
+pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
+    let ask = |path| control::request_with_timeout(socket, "GET", path, Some(TIMEOUT));
+    let fetch_status = || {
+        let status: Status = crate::cli::parse_response(ask("/-/api/status")?)?;
+        let health: Health = crate::cli::parse_response(ask("/-/api/health")?)?;
         anyhow::Ok((status, health))
     };
-    match told() {
-        Ok((status, health)) => judge(&status, &health),
+    match fetch_status() {
+        Ok((status, health)) => health_findings(&status, &health),
         Err(error) => {
             let advice =
                 "Check `journalctl -u imirror` for errors, and restart the node with `systemctl restart imirror`.";
@@ -29,7 +29,7 @@ pub(super) fn examine(socket: &Path) -> Vec<Finding> {
     }
 }
 
-fn judge(status: &Status, health: &Health) -> Vec<Finding> {
+fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
     let mut findings = Vec::new();
     for reason in &health.degraded {
         let advice =
@@ -50,10 +50,10 @@ fn judge(status: &Status, health: &Health) -> Vec<Finding> {
         let found = format!("{} at {} belongs to the site but is not connected to this node", node.name, node.address);
         findings.push(warn("node", found, "Allow UDP on its port in both directions."));
     }
-    for (node, reason) in status.others_degraded() {
+    for (node, reason) in status.degraded_peers() {
         findings.push(warn("node", format!("{node}: {reason}"), "Run `imirror doctor` on that machine."));
     }
-    if !status.has_others() {
+    if !status.has_peers() {
         let advice = "Run the command that it prints on this machine. If the sites are meant to be separate, ignore this warning.";
         findings.extend(status.site.other_sites().into_iter().map(|found| warn("other site", found, advice)));
     }
@@ -65,40 +65,43 @@ fn judge(status: &Status, health: &Health) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Verdict, screen};
+    use super::super::{Verdict, format_findings};
     use super::*;
-    use crate::telemetry::status::{Gone, Neighbour, Report};
+    use crate::telemetry::status::{MissingNode, Neighbour, Report};
 
     #[test]
     fn each_complaint_of_status_comes_with_advice() {
         let mut status = Status::example();
-        assert_eq!(judge(&status, &Health::default()).iter().map(|it| it.verdict).collect::<Vec<_>>(), [Verdict::Ok]);
+        assert_eq!(
+            health_findings(&status, &Health::default()).iter().map(|it| it.verdict).collect::<Vec<_>>(),
+            [Verdict::Ok]
+        );
         let neighbour = |site: &str, name: &str| Neighbour { site: site.into(), name: name.into() };
         status.site.neighbours = vec![neighbour("a", "srv3"), neighbour("a", "srv2"), neighbour("b", "srv9")];
-        let alone = screen(&judge(&status, &Health::default()));
+        let alone = format_findings(&health_findings(&status, &Health::default()));
         assert!(
             alone.contains("another site was found (srv2 and 1 more). To join it, run `imirror site show` there"),
             "{alone}"
         );
         assert!(alone.contains("another site was found (srv9). To join it"), "{alone}");
         let (name, id, address) = ("lab3".into(), "x".into(), "192.0.2.3:3142".into());
-        status.site.gone.push(Gone { name, id, address, seconds: 300 });
-        let left_alone = screen(&judge(&status, &Health::default()));
+        status.site.gone.push(MissingNode { name, id, address, seconds: 300 });
+        let left_alone = format_findings(&health_findings(&status, &Health::default()));
         assert!(!left_alone.contains("another site"), "its own is not forgotten: {left_alone}");
         let mut other = status.site.nodes[0].clone();
         (other.name, other.state) = ("lab2".into(), "suspect".into());
         other.report = Some(Report { degraded: vec!["disk full".into()], ..Report::default() });
         status.site.nodes.push(other);
         let health = Health { degraded: vec!["read-only".into()], unreachable: vec!["example.org:80: refused".into()] };
-        insta::assert_snapshot!(screen(&judge(&status, &health)));
+        insta::assert_snapshot!(format_findings(&health_findings(&status, &health)));
     }
 
     #[test]
     fn unresponsive_node_is_reported_as_failure() {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("control.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("control.sock");
         let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         std::thread::spawn(move || drop(listener.accept()));
-        assert_eq!(examine(&socket)[0].verdict, Verdict::Fail);
+        assert_eq!(check_running_node(&socket)[0].verdict, Verdict::Fail);
     }
 }

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Finding, existing, fail, missing};
+use super::{Finding, fail, missing, nearest_existing_dir};
 
 /// The relevant properties of the unit, as reported by `systemctl show`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -16,21 +16,20 @@ struct Unit {
 }
 
 /// Returns a finding if the service cannot write to this directory.
-pub(super) fn folder(what: &'static str, path: &Path) -> Option<Finding> {
+pub(super) fn write_problem(what: &'static str, path: &Path) -> Option<Finding> {
     let properties = "--property=User,ProtectSystem,ReadWritePaths,StateDirectory,CacheDirectory";
     let shown =
         Command::new("systemctl").args(["show", "imirror.service", properties]).stdin(Stdio::null()).output().ok()?;
     let unit = Unit::read(&String::from_utf8_lossy(&shown.stdout));
-    let may_write = |folder: &Path| {
+    let may_write = |dir: &Path| {
         let as_user = ["-u", &unit.user, "--", "test", "-w"];
-        let tried =
-            Command::new("runuser").args(as_user).arg(folder).stdin(Stdio::null()).stderr(Stdio::null()).status();
+        let tried = Command::new("runuser").args(as_user).arg(dir).stdin(Stdio::null()).stderr(Stdio::null()).status();
         // If `runuser` cannot be run, assume that the directory is writable.
         tried.map_or(true, |status| status.code() != Some(1))
     };
     // Only root can run the test as another user.
     let can_try = !unit.user.is_empty() && rustix::process::geteuid().is_root();
-    unit.examine(what, path, |folder| !can_try || may_write(folder))
+    unit.examine(what, path, |dir| !can_try || may_write(dir))
 }
 
 impl Unit {
@@ -60,7 +59,7 @@ impl Unit {
     /// Returns why the service cannot use `path`, if it cannot. `may_write` tests a directory as the service's user.
     fn examine(&self, what: &'static str, path: &Path, may_write: impl Fn(&Path) -> bool) -> Option<Finding> {
         let forbidden = self.forbids(path);
-        if forbidden.is_none() && may_write(existing(path)?) {
+        if forbidden.is_none() && may_write(nearest_existing_dir(path)?) {
             return None;
         }
         if path.try_exists().is_ok_and(|exists| !exists) {
@@ -77,7 +76,7 @@ impl Unit {
     }
 
     fn forbids(&self, path: &Path) -> Option<String> {
-        let is_permitted = !self.is_strict || self.writable.iter().any(|folder| path.starts_with(folder));
+        let is_permitted = !self.is_strict || self.writable.iter().any(|dir| path.starts_with(dir));
         (!is_permitted).then(|| format!("the systemd unit does not allow the service to write to {}", path.display()))
     }
 }
@@ -91,7 +90,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data/imirror");
         for unit in ["User=imirror\n", "User=imirror\nProtectSystem=strict\n"] {
-            let text = Unit::read(unit).examine("cache", &path, |_| false).unwrap().trouble().unwrap();
+            let text = Unit::read(unit).examine("cache", &path, |_| false).unwrap().problem().unwrap();
             let text = text.replace(path.to_str().unwrap(), "PATH");
             assert!(text.contains("PATH is missing") && text.contains("Is the disk mounted?"), "{text}");
             assert!(!text.contains('/') && !text.contains("chown"), "{text}");

@@ -10,7 +10,7 @@ use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-pub(super) const PROGRAM: &str = "/usr/bin/imirror";
+pub(super) const BINARY: &str = "/usr/bin/imirror";
 pub(in crate::cli) const UNIT: &str = "/usr/lib/systemd/system/imirror.service";
 
 /// The main configuration file. It is never overwritten, because the administrator may have edited it.
@@ -56,13 +56,13 @@ pub(super) fn all(command: &Command) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut files: Vec<_> = texts.chain(completions).collect();
     let mut command = command.clone().disable_help_subcommand(true);
     command.build();
-    manual(command, &mut files)?;
-    files.push((PROGRAM.into(), fs::read("/proc/self/exe")?));
+    add_manual_pages(command, &mut files)?;
+    files.push((BINARY.into(), fs::read("/proc/self/exe")?));
     Ok(files)
 }
 
 /// Writes all files under `root`, as the staging directory for building a package.
-pub(super) fn put_below(root: &Path, command: &Command) -> io::Result<()> {
+pub(super) fn install_under(root: &Path, command: &Command) -> io::Result<()> {
     for (path, bytes) in all(command)? {
         write(&root.join(path.strip_prefix("/").unwrap_or(&path)), &bytes)?;
     }
@@ -70,9 +70,9 @@ pub(super) fn put_below(root: &Path, command: &Command) -> io::Result<()> {
 }
 
 /// Adds the manual pages of a command and all of its visible subcommands to `files`.
-fn manual(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io::Result<()> {
+fn add_manual_pages(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io::Result<()> {
     for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-        manual(below.clone(), files)?;
+        add_manual_pages(below.clone(), files)?;
     }
     let page = clap_mangen::Man::new(command);
     let mut packed = GzEncoder::new(Vec::new(), Compression::best());
@@ -83,27 +83,27 @@ fn manual(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io::Result<(
 
 /// The previous contents of the files written so far, for rolling back a failed installation.
 #[derive(Default)]
-pub(super) struct Replaced(Vec<(PathBuf, Option<Vec<u8>>)>);
+pub(super) struct ReplacedFiles(Vec<(PathBuf, Option<Vec<u8>>)>);
 
-impl Replaced {
+impl ReplacedFiles {
     /// Installs a file and records its previous contents. An existing configuration file is left unchanged.
-    pub(super) fn put(&mut self, path: PathBuf, bytes: &[u8]) -> io::Result<()> {
-        let before = match fs::read(&path) {
-            Ok(before) => Some(before),
+    pub(super) fn install(&mut self, path: PathBuf, bytes: &[u8]) -> io::Result<()> {
+        let previous = match fs::read(&path) {
+            Ok(previous) => Some(previous),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        if before.is_some() && path == Path::new(SETTINGS) {
+        if previous.is_some() && path == Path::new(SETTINGS) {
             return Ok(());
         }
         write(&path, bytes)?;
-        self.0.push((path, before));
+        self.0.push((path, previous));
         Ok(())
     }
 
     /// Restores the replaced files and removes the new ones.
-    pub(super) fn take_back(self) -> io::Result<()> {
-        self.0.into_iter().rev().try_for_each(|(path, before)| match before {
+    pub(super) fn roll_back(self) -> io::Result<()> {
+        self.0.into_iter().rev().try_for_each(|(path, previous)| match previous {
             Some(bytes) => write(&path, &bytes),
             None => remove(&path),
         })
@@ -112,9 +112,9 @@ impl Replaced {
 
 /// Replaces a file atomically by renaming a new one over it. Running processes keep using the old file.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    fs::create_dir_all(folder)?;
-    let new = folder.join(".imirror.new");
+    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    fs::create_dir_all(dir)?;
+    let new = dir.join(".imirror.new");
     let written = File::create(&new).and_then(|mut file| {
         file.write_all(bytes)?;
         file.set_permissions(Permissions::from_mode(if path.ends_with("usr/bin/imirror") { 0o755 } else { 0o644 }))?;
@@ -133,8 +133,8 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    for folder in path.ancestors().skip(1) {
-        if fs::remove_dir(folder).is_err() {
+    for dir in path.ancestors().skip(1) {
+        if fs::remove_dir(dir).is_err() {
             break;
         }
     }
@@ -150,11 +150,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("etc/old"), dir.path().join("usr/share/new/file"));
         write(&old, b"before").unwrap();
-        let mut replaced = Replaced::default();
-        replaced.put(old.clone(), b"after").unwrap();
-        replaced.put(new.clone(), b"after").unwrap();
+        let mut replaced = ReplacedFiles::default();
+        replaced.install(old.clone(), b"after").unwrap();
+        replaced.install(new.clone(), b"after").unwrap();
         assert_eq!((fs::read(&old).unwrap(), fs::read(&new).unwrap()), (b"after".to_vec(), b"after".to_vec()));
-        replaced.take_back().unwrap();
+        replaced.roll_back().unwrap();
         assert_eq!(fs::read(&old).unwrap(), b"before");
         assert!(!dir.path().join("usr").exists(), "nor are folders left");
     }

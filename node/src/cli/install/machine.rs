@@ -8,12 +8,12 @@ use anyhow::{Context, bail};
 use rustix::fs::Access;
 use rustix::io::Errno;
 
-use super::files::PROGRAM;
+use super::files::BINARY;
 use crate::os::process;
 
 /// The timeout for system tools. It is long because `systemctl` waits until the node is ready, and a node that has lost
 /// its index may have to read the whole cache.
-const PATIENCE: Duration = Duration::from_secs(20 * 60);
+const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// The name of the service account. Its home directory, `HOME`, distinguishes it from a person with the same name.
 pub(super) const USER: &str = "imirror";
@@ -21,17 +21,17 @@ const HOME: &str = "/var/lib/imirror";
 
 /// The package manager that owns the installed imirror binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Packager {
+pub(super) enum PackageManager {
     Dpkg,
     Rpm,
 }
 
-impl Packager {
-    pub(super) fn here() -> Option<Self> {
-        if output("dpkg-query", &["--search", PROGRAM]).is_some() {
+impl PackageManager {
+    pub(super) fn detect() -> Option<Self> {
+        if output("dpkg-query", &["--search", BINARY]).is_some() {
             return Some(Self::Dpkg);
         }
-        output("rpm", &["--query", "--file", PROGRAM]).map(|_| Self::Rpm)
+        output("rpm", &["--query", "--file", BINARY]).map(|_| Self::Rpm)
     }
 
     pub(super) fn remove(self) -> &'static str {
@@ -62,7 +62,7 @@ pub(super) fn check() -> anyhow::Result<()> {
              the image, or use the container image."
         );
     }
-    if let Some(User { home, .. }) = User::named(USER)
+    if let Some(User { home, .. }) = User::look_up(USER)
         && home != Path::new(HOME)
     {
         bail!(
@@ -91,53 +91,53 @@ pub(super) struct User {
 
 impl User {
     /// Looks up a user by name or by numeric ID.
-    pub(super) fn named(name: &str) -> Option<Self> {
+    pub(super) fn look_up(name: &str) -> Option<Self> {
         let line = output("getent", &["passwd", "--", name])?;
-        let mut fields = line.trim().split(':');
-        Some(Self { name: fields.next()?.into(), id: fields.nth(1)?.parse().ok()?, home: fields.nth(2)?.into() })
+        let mut headers = line.trim().split(':');
+        Some(Self { name: headers.next()?.into(), id: headers.nth(1)?.parse().ok()?, home: headers.nth(2)?.into() })
     }
 }
 
 /// Recursively changes the ownership of the directories to `user` and that user's primary group.
-pub(super) fn give(folders: &[&Path], user: &str) -> anyhow::Result<()> {
-    let folders = folders.iter().filter_map(|folder| folder.to_str());
+pub(super) fn chown_recursive(dirs: &[&Path], user: &str) -> anyhow::Result<()> {
+    let dirs = dirs.iter().filter_map(|dir| dir.to_str());
     let (options, owner) = (["--recursive", "--no-dereference", "--"], format!("{user}:"));
-    run("chown", &options.into_iter().chain([&*owner]).chain(folders).collect::<Vec<_>>())
+    run("chown", &options.into_iter().chain([&*owner]).chain(dirs).collect::<Vec<_>>())
 }
 
 /// Returns the disk space that a directory uses, in bytes.
-pub(super) fn size(folder: &Path) -> anyhow::Result<u64> {
-    let said = output("du", &["--summarize", "--block-size=1", "--", &folder.display().to_string()]);
-    let bytes = said.as_deref().and_then(|said| said.split_whitespace().next()?.parse().ok());
-    bytes.with_context(|| format!("cannot determine the size of {}", folder.display()))
+pub(super) fn disk_usage(dir: &Path) -> anyhow::Result<u64> {
+    let message = output("du", &["--summarize", "--block-size=1", "--", &dir.display().to_string()]);
+    let bytes = message.as_deref().and_then(|message| message.split_whitespace().next()?.parse().ok());
+    bytes.with_context(|| format!("cannot determine the size of {}", dir.display()))
 }
 
 /// Copies a file or a directory tree. There is no timeout, because a cache can be large.
 pub(super) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let ran = tool("cp", &["--archive", "--"]).args([from, to]).stdin(Stdio::null()).output().context("cp")?;
-    if !ran.status.success() {
-        bail!("{}", String::from_utf8_lossy(&ran.stderr).trim());
+    let output = tool("cp", &["--archive", "--"]).args([from, to]).stdin(Stdio::null()).output().context("cp")?;
+    if !output.status.success() {
+        bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }
 
 /// The `PATH` for system tools. After a plain `su`, the inherited `PATH` may lack the tools that manage users.
-const TOOLS: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+const TOOL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 fn tool(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
-    command.args(arguments).env("PATH", TOOLS);
+    command.args(arguments).env("PATH", TOOL_PATH);
     command
 }
 
 /// Runs a system tool and returns its standard output, or `None` if the tool is missing or fails.
 pub(super) fn output(program: &str, arguments: &[&str]) -> Option<String> {
-    let ran = tool(program, arguments).stdin(Stdio::null()).output().ok()?;
-    ran.status.success().then(|| String::from_utf8_lossy(&ran.stdout).into_owned())
+    let output = tool(program, arguments).stdin(Stdio::null()).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 pub(super) fn has(program: &str) -> bool {
-    TOOLS.split(':').any(|folder| Path::new(folder).join(program).exists())
+    TOOL_PATH.split(':').any(|dir| Path::new(dir).join(program).exists())
 }
 
 /// Runs a system tool and waits for it to finish.
@@ -147,9 +147,9 @@ pub(super) fn has(program: &str) -> bool {
 /// standard error.
 pub(super) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let line = || format!("{program} {}", arguments.join(" "));
-    let ran = process::run(&mut tool(program, arguments), PATIENCE).with_context(line)?;
-    if !ran.status.success() {
-        bail!("{}: {}", line(), String::from_utf8_lossy(&ran.stderr).trim());
+    let output = process::run(&mut tool(program, arguments), TIMEOUT).with_context(line)?;
+    if !output.status.success() {
+        bail!("{}: {}", line(), String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 mod files;
 mod machine;
-pub(super) mod trial;
+pub(super) mod takeover;
 
 use std::fs;
 use std::io;
@@ -16,21 +16,21 @@ use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
 use super::{doctor, site};
-use crate::config::{Config, Loaded};
+use crate::config::{Config, LoadedConfig};
 use crate::server::setup;
 pub(super) use files::UNIT;
-use files::{PROGRAM, Replaced};
-use machine::{Packager, User, output, run};
-use trial::{HandedOver, Trial};
+use files::{BINARY, ReplacedFiles};
+use machine::{PackageManager, User, output, run};
+use takeover::{Takeover, UserNode};
 
 const SERVICE: &str = "imirror.service";
 const SOCKET: &str = "imirror.socket";
 
 /// The service's configuration, state and cache directories.
-const FOLDERS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imirror"];
+const DIRS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imirror"];
 
 #[derive(Debug, Args)]
-pub(super) struct Options {
+pub(super) struct InstallArgs {
     /// Join a site. Pass the token that `imirror site show` prints, or `-` to read it from standard input.
     #[arg(long, value_name = "TOKEN|-")]
     join: Option<String>,
@@ -48,9 +48,9 @@ pub(super) struct Options {
     from: Option<String>,
 }
 
-impl Options {
+impl InstallArgs {
     /// Returns a message with the command that makes the service take over the node that `user` has run.
-    fn line(&self, user: &str) -> String {
+    fn takeover_hint(&self, user: &str) -> String {
         let install = match &self.from {
             Some(from) => format!("curl -fsS {from}/install | sudo sh -s --"),
             None => format!("sudo {} install", std::env::args().next().as_deref().unwrap_or("imirror")),
@@ -60,45 +60,45 @@ impl Options {
 }
 
 /// The state of the machine before an installation, which is restored if the installation fails.
-struct Before {
+struct PreviousState {
     is_installed: bool,
     token: Option<Token>,
     has_user: bool,
-    folders: Vec<&'static str>,
+    dirs: Vec<&'static str>,
 }
 
-impl Before {
-    fn here(loaded: Loaded) -> Self {
+impl PreviousState {
+    fn capture(loaded: LoadedConfig) -> Self {
         Self {
             is_installed: Path::new(UNIT).exists(),
             token: loaded.config.site.token,
-            has_user: User::named(machine::USER).is_some(),
-            folders: FOLDERS.into_iter().filter(|folder| Path::new(folder).exists()).collect(),
+            has_user: User::look_up(machine::USER).is_some(),
+            dirs: DIRS.into_iter().filter(|dir| Path::new(dir).exists()).collect(),
         }
     }
 
     fn restore(
         &self,
-        replaced: Replaced,
-        handed: Option<HandedOver>,
-        load: impl Fn() -> anyhow::Result<Loaded>,
+        replaced: ReplacedFiles,
+        takeover: Option<Takeover>,
+        load: impl Fn() -> anyhow::Result<LoadedConfig>,
     ) -> anyhow::Result<()> {
         if !self.is_installed {
             disable()?;
         }
-        if let Some(handed) = handed {
+        if let Some(takeover) = takeover {
             stop()?;
-            handed.take_back()?;
+            takeover.roll_back()?;
         }
-        replaced.take_back()?;
+        replaced.roll_back()?;
         run("systemctl", &["daemon-reload"])?;
         if let Some(token) = &self.token {
-            site::adopt(&load()?, token)?;
+            site::save_joined_token(&load()?, token)?;
         }
         if self.is_installed {
             return run("systemctl", &["restart", SERVICE]);
         }
-        remove_folders(FOLDERS.into_iter().filter(|folder| !self.folders.contains(folder)))?;
+        remove_dirs(DIRS.into_iter().filter(|dir| !self.dirs.contains(dir)))?;
         if self.has_user { Ok(()) } else { remove_user().map(drop) }
     }
 }
@@ -107,15 +107,15 @@ impl Before {
 /// installation is rolled back.
 pub(super) fn install(
     command: &Command,
-    options: &Options,
-    load: impl Fn() -> anyhow::Result<Loaded>,
+    options: &InstallArgs,
+    load: impl Fn() -> anyhow::Result<LoadedConfig>,
 ) -> anyhow::Result<String> {
     if let Some(root) = &options.root {
-        files::put_below(root, command).with_context(|| format!("cannot write to {}", root.display()))?;
+        files::install_under(root, command).with_context(|| format!("cannot write to {}", root.display()))?;
         return Ok(String::new());
     }
     machine::check()?;
-    let packager = Packager::here();
+    let packager = PackageManager::detect();
     if let Some(packager) = packager.filter(|_| options.take_over.is_none()) {
         bail!(
             "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `imirror \
@@ -125,34 +125,34 @@ pub(super) fn install(
     }
     let token = options.join.as_deref().map(site::read_token).transpose()?;
     let loaded = load()?;
-    let (trial, left) = trial(options, loaded.config.state_dir.join("node.key").exists())?;
+    let (user_node, left) = choose_takeover(options, loaded.config.state_dir.join("node.key").exists())?;
     if !is_active() {
-        trial::end_of_root(&loaded.config.socket)?;
+        takeover::stop_root_node(&loaded.config.socket)?;
     }
-    if trial.is_none() {
+    if user_node.is_none() {
         check_port(&loaded.config, options)?;
     }
     // Set the umask, so that the installed files get the same permissions as those from the packages.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
-    let (before, mut replaced, mut handed) = (Before::here(loaded), Replaced::default(), None);
+    let (previous, mut replaced, mut takeover) = (PreviousState::capture(loaded), ReplacedFiles::default(), None);
     let mut install = || {
-        if let Some(trial) = &trial {
+        if let Some(user_node) = &user_node {
             stop()?;
-            handed = Some(trial.hand_over()?);
+            takeover = Some(user_node.hand_over()?);
         }
         if packager.is_none() {
-            put(command, &mut replaced)?;
+            install_files(command, &mut replaced)?;
         }
         start(&load, token.as_ref(), options.node)
     };
     match install() {
         Ok(()) => {
-            let more = [handed.map(HandedOver::keep), left.map(|user| options.line(&user) + "\n")];
-            Ok(said(&load()?, token.as_ref(), &more.into_iter().flatten().collect::<String>()))
+            let more = [takeover.map(Takeover::commit), left.map(|user| options.takeover_hint(&user) + "\n")];
+            Ok(summary(&load()?, token.as_ref(), &more.into_iter().flatten().collect::<String>()))
         }
         Err(error) => {
-            before
-                .restore(replaced, handed, &load)
+            previous
+                .restore(replaced, takeover, &load)
                 .context("the installation failed, and its changes could not be reverted")?;
             Err(error.context("the installation failed, and all changes were reverted"))
         }
@@ -161,12 +161,12 @@ pub(super) fn install(
 
 /// Decides whether the service takes over a user's node. Returns the node to take over, if any. If a node was found but
 /// there is no terminal to confirm the takeover, the second value is its user's name instead.
-fn trial(options: &Options, has_node: bool) -> anyhow::Result<(Option<Trial>, Option<String>)> {
+fn choose_takeover(options: &InstallArgs, has_node: bool) -> anyhow::Result<(Option<UserNode>, Option<String>)> {
     if let Some(user) = &options.take_over {
-        return Ok((Some(Trial::of(user)?), None));
+        return Ok((Some(UserNode::of(user)?), None));
     }
-    let Some(found) = (!has_node).then(Trial::found).flatten() else { return Ok((None, None)) };
-    Ok(match found.is_wanted() {
+    let Some(found) = (!has_node).then(UserNode::find).flatten() else { return Ok((None, None)) };
+    Ok(match found.confirm_takeover() {
         Some(true) => (Some(found), None),
         Some(false) => (None, None),
         None => (None, Some(found.user().to_owned())),
@@ -174,7 +174,7 @@ fn trial(options: &Options, has_node: bool) -> anyhow::Result<(Option<Trial>, Op
 }
 
 /// Installs all files, creates the drop-in directory and sets the SELinux labels.
-fn put(command: &Command, replaced: &mut Replaced) -> anyhow::Result<()> {
+fn install_files(command: &Command, replaced: &mut ReplacedFiles) -> anyhow::Result<()> {
     let has_ufw = Path::new("/etc/ufw").exists();
     let mut paths = Vec::new();
     for (path, bytes) in files::all(command).context("cannot read the imirror binary")? {
@@ -182,7 +182,7 @@ fn put(command: &Command, replaced: &mut Replaced) -> anyhow::Result<()> {
             continue;
         }
         paths.push(path.display().to_string());
-        replaced.put(path, &bytes).with_context(|| format!("cannot write {}", paths[paths.len() - 1]))?;
+        replaced.install(path, &bytes).with_context(|| format!("cannot write {}", paths[paths.len() - 1]))?;
     }
     fs::create_dir_all("/etc/imirror/conf.d").context("cannot create /etc/imirror/conf.d")?;
     // A failure is ignored, because files usually inherit the correct SELinux label from their directory.
@@ -196,7 +196,7 @@ fn put(command: &Command, replaced: &mut Replaced) -> anyhow::Result<()> {
 /// Creates the service account and the directories, joins the site if there is a token, and starts the service. Returns
 /// when the service is ready.
 fn start(
-    load: impl Fn() -> anyhow::Result<Loaded>,
+    load: impl Fn() -> anyhow::Result<LoadedConfig>,
     token: Option<&Token>,
     node: Option<SocketAddr>,
 ) -> anyhow::Result<()> {
@@ -205,12 +205,12 @@ fn start(
     // A failure is ignored, because kernel settings can be read-only in a container and the node works without them.
     let _ = run("/usr/lib/systemd/systemd-sysctl", &["10-imirror.conf"]);
     // If root has run a node manually, the state and cache directories contain files that belong to root.
-    machine::give(&FOLDERS[1..].iter().map(Path::new).collect::<Vec<_>>(), machine::USER)?;
+    machine::chown_recursive(&DIRS[1..].iter().map(Path::new).collect::<Vec<_>>(), machine::USER)?;
     run("systemctl", &["daemon-reload"])?;
     if let Some(token) = token {
         let loaded = load()?;
-        site::adopt(&loaded, token)?;
-        node.map_or(Ok(()), |node| site::remember(&loaded, node))?;
+        site::save_joined_token(&loaded, token)?;
+        node.map_or(Ok(()), |node| site::save_peer_address(&loaded, node))?;
     }
     run("systemctl", &["enable", SERVICE])?;
     run("systemctl", &["restart", SERVICE]).map_err(|error| {
@@ -220,11 +220,11 @@ fn start(
 }
 
 /// Fails if another program is using the node's port, because the service would then be unable to start.
-fn check_port(config: &Config, options: &Options) -> anyhow::Result<()> {
-    let Some(trouble) = doctor::port(config, is_active()).trouble() else { return Ok(()) };
-    match trial::user_of_running_node() {
-        Some(user) => bail!("{trouble} A node is already running as user {user}. {}", options.line(&user)),
-        None => bail!(trouble),
+fn check_port(config: &Config, options: &InstallArgs) -> anyhow::Result<()> {
+    let Some(problem) = doctor::check_port(config, is_active()).problem() else { return Ok(()) };
+    match takeover::user_of_running_node() {
+        Some(user) => bail!("{problem} A node is already running as user {user}. {}", options.takeover_hint(&user)),
+        None => bail!(problem),
     }
 }
 
@@ -234,11 +234,11 @@ fn is_active() -> bool {
 }
 
 /// Returns the summary that is printed after a successful installation, including the next steps.
-fn said(loaded: &Loaded, token: Option<&Token>, more: &str) -> String {
+fn summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str) -> String {
     let address = super::local_address(loaded);
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
-    let findings = doctor::examine(&loaded.config);
-    let troubles: Vec<String> = findings.iter().filter_map(|finding| Some(finding.trouble()? + "\n")).collect();
+    let findings = doctor::run_checks(&loaded.config);
+    let problems: Vec<String> = findings.iter().filter_map(|finding| Some(finding.problem()? + "\n")).collect();
     format!(
         "imirror {} is installed and running as a service{site}.\n{more}\
          Set up a client:  {}\n\
@@ -246,23 +246,23 @@ fn said(loaded: &Loaded, token: Option<&Token>, more: &str) -> String {
          Uninstall:        imirror uninstall\n{}",
         env!("CARGO_PKG_VERSION"),
         setup::command(&address),
-        troubles.concat(),
+        problems.concat(),
     )
 }
 
-/// Removes everything that [`install`] created. With `keep`, the configuration, the identity, the cache and the service
-/// account remain for a later installation.
+/// Removes everything that [`install`] created. With `commit`, the configuration, the identity, the cache and the
+/// service account remain for a later installation.
 pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String> {
     machine::check_root()?;
-    if let Some(packager) = Packager::here() {
+    if let Some(packager) = PackageManager::detect() {
         bail!("imirror was installed from a package. To remove it, run {}", packager.remove());
     }
-    if !Path::new(PROGRAM).exists() && !Path::new(UNIT).exists() {
+    if !Path::new(BINARY).exists() && !Path::new(UNIT).exists() {
         bail!("imirror is not installed on this machine");
     }
     disable()?;
     for path in
-        files::all(command)?.into_iter().map(|(path, _)| path).filter(|path| !keep || !path.starts_with(FOLDERS[0]))
+        files::all(command)?.into_iter().map(|(path, _)| path).filter(|path| !keep || !path.starts_with(DIRS[0]))
     {
         files::remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
@@ -270,10 +270,10 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
     if keep {
         return Ok(format!(
             "imirror was removed. Its data remains in {}. Delete these directories, or install imirror again to reuse them.\n",
-            FOLDERS.join(", ")
+            DIRS.join(", ")
         ));
     }
-    remove_folders(FOLDERS)?;
+    remove_dirs(DIRS)?;
     Ok(match remove_user()? {
         true => "imirror was removed, including its configuration, identity and cache.\n".into(),
         false => "imirror was removed. The user `imirror` remains because this system has no userdel command.\n".into(),
@@ -289,9 +289,9 @@ fn stop() -> anyhow::Result<()> {
     if Path::new(UNIT).exists() { run("systemctl", &["stop", SOCKET, SERVICE]) } else { Ok(()) }
 }
 
-fn remove_folders(folders: impl IntoIterator<Item = &'static str>) -> anyhow::Result<()> {
-    folders.into_iter().try_for_each(|folder| match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(format!("cannot remove {folder}")),
+fn remove_dirs(dirs: impl IntoIterator<Item = &'static str>) -> anyhow::Result<()> {
+    dirs.into_iter().try_for_each(|dir| match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(format!("cannot remove {dir}")),
         _ => Ok(()),
     })
 }
@@ -299,7 +299,7 @@ fn remove_folders(folders: impl IntoIterator<Item = &'static str>) -> anyhow::Re
 /// Removes the service account and its group, and returns whether the account is gone. Minimal systems lack `userdel`,
 /// so there the account remains and the next installation reuses it.
 fn remove_user() -> anyhow::Result<bool> {
-    let is_there = User::named(machine::USER).is_some();
+    let is_there = User::look_up(machine::USER).is_some();
     if is_there && machine::has("userdel") {
         run("userdel", &[machine::USER])?;
         return Ok(true);

@@ -4,7 +4,7 @@ use crate::telemetry::status::Prefetcher;
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
 /// Formats the status for an 80-column terminal, and asserts that every line fits.
-fn shown(status: &Status, health: &Health) -> String {
+fn rendered(status: &Status, health: &Health) -> String {
     let text = screen(status, health, NOW, 80);
     for line in text.lines() {
         assert!(line.chars().count() <= 80, "{line}");
@@ -17,7 +17,7 @@ fn a_node_alone() {
     let mut status = Status::example();
     status.site.history.today.hits = 90;
     status.site.history.today.misses = 10;
-    insta::assert_snapshot!(shown(&status, &Health::default()));
+    insta::assert_snapshot!(rendered(&status, &Health::default()));
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn a_new_node() {
     status.downloads.clear();
     status.popular.clear();
     status.repos.clear();
-    insta::assert_snapshot!(shown(&status, &Health::default()));
+    insta::assert_snapshot!(rendered(&status, &Health::default()));
 }
 
 /// Returns a status that fills every section, with more entries than fit on the screen.
@@ -80,7 +80,7 @@ fn busy() -> (Status, Health) {
 #[test]
 fn a_busy_site_in_trouble() {
     let (status, health) = busy();
-    let text = shown(&status, &health);
+    let text = rendered(&status, &health);
     assert!(text.lines().count() <= 40, "{}", text.lines().count());
     insta::assert_snapshot!(text);
 }

@@ -10,12 +10,12 @@ use ratatui::symbols::bar;
 use ratatui::text::{Line, Span as Words};
 use ratatui::widgets::{Clear, Paragraph, Sparkline};
 
-use super::model::{Model, Panel, Place, Snapshot};
-use super::sheet::{Column, Sheet, Tone};
-use crate::cli::screen::{bytes, duration, fitted, percent};
+use super::model::{Model, Panel, PanelState, Snapshot};
+use super::sheet::{Column, Severity, Sheet};
+use crate::cli::screen::{bytes, duration, percent, truncate};
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::Span;
-use crate::telemetry::status::Kept;
+use crate::telemetry::status::PersistentTotals;
 
 /// The minimum terminal size for a readable screen.
 const WIDTH_MIN: u16 = 40;
@@ -34,7 +34,7 @@ pub(super) struct Theme {
 
 impl Theme {
     /// Detects the capabilities from `NO_COLOR`, `TERM` and the locale variables.
-    pub(super) fn of_environment(variable: impl Fn(&str) -> Option<String>) -> Self {
+    pub(super) fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Self {
         let set = |name: &str| variable(name).filter(|value| !value.is_empty());
         let locale = set("LC_ALL").or_else(|| set("LC_CTYPE")).or_else(|| set("LANG")).unwrap_or_default();
         let locale = locale.to_lowercase();
@@ -48,12 +48,12 @@ impl Theme {
         if self.is_coloured { Style::new().fg(colour) } else { Style::new() }
     }
 
-    fn tone(self, tone: Tone) -> Style {
+    fn tone(self, tone: Severity) -> Style {
         match tone {
-            Tone::Plain => Style::new(),
-            Tone::Good => self.colour(Color::Green),
-            Tone::Warning => self.colour(Color::Yellow),
-            Tone::Bad => self.colour(Color::Red),
+            Severity::Plain => Style::new(),
+            Severity::Good => self.colour(Color::Green),
+            Severity::Warning => self.colour(Color::Yellow),
+            Severity::Bad => self.colour(Color::Red),
         }
     }
 
@@ -84,7 +84,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
         let text = format!("Window too small: need {WIDTH_MIN}x{HEIGHT_MIN}");
         return frame.render_widget(Paragraph::new(text), area);
     }
-    let trouble = trouble(model, now);
+    let problem = problems(model, now);
     let rows_of_bars = match area.height {
         0..16 => 0,
         16..34 => 1,
@@ -94,7 +94,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
     let chart_height = if rows_of_bars == 0 { 0 } else { 1 + rows_of_bars * SOURCES.len() as u16 };
     let [head, trouble_area, figures_area, chart_area, tabs_area, panels_area, detail, foot] = Layout::vertical([
         Constraint::Length(1),
-        Constraint::Length(u16::try_from(trouble.len()).unwrap_or(u16::MAX)),
+        Constraint::Length(u16::try_from(problem.len()).unwrap_or(u16::MAX)),
         Constraint::Length(3),
         Constraint::Length(chart_height),
         Constraint::Length(1),
@@ -104,12 +104,12 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
     ])
     .areas(area);
     let lines: Vec<Line<'_>> =
-        trouble.into_iter().map(|line| Line::styled(line, theme.tone(Tone::Bad).patch(BOLD))).collect();
+        problem.into_iter().map(|line| Line::styled(line, theme.tone(Severity::Bad).patch(BOLD))).collect();
     frame.render_widget(Paragraph::new(lines), trouble_area);
     frame.render_widget(header(model, now, theme), head);
     frame.render_widget(Line::styled(KEYS, QUIET), foot);
     if let Some(snapshot) = &model.latest {
-        frame.render_widget(Paragraph::new(figures(snapshot, usize::from(area.width))), figures_area);
+        frame.render_widget(Paragraph::new(statistics(snapshot, usize::from(area.width))), figures_area);
         chart(frame, chart_area, snapshot, model.span(), theme);
         frame.render_widget(tabs(model, snapshot), tabs_area);
         panels(frame, panels_area, detail, model, snapshot, now, theme);
@@ -123,8 +123,8 @@ const KEYS: &str = "q quit  tab panel  up/down row  s sort  r reverse  t time  ?
 
 fn header(model: &Model, now: Timestamp, theme: Theme) -> Line<'static> {
     let state = match (&model.lost, &model.latest) {
-        (Some(_), _) => Words::styled("no response", theme.tone(Tone::Bad).patch(BOLD)),
-        (None, Some(_)) => Words::styled("live", theme.tone(Tone::Good)),
+        (Some(_), _) => Words::styled("no response", theme.tone(Severity::Bad).patch(BOLD)),
+        (None, Some(_)) => Words::styled("live", theme.tone(Severity::Good)),
         (None, None) => Words::raw("connecting"),
     };
     let Some(snapshot) = &model.latest else { return Line::from(vec![Words::styled("imirror  ", BOLD), state]) };
@@ -134,7 +134,7 @@ fn header(model: &Model, now: Timestamp, theme: Theme) -> Line<'static> {
 }
 
 /// Returns the warning lines for problems that need an administrator's attention.
-fn trouble(model: &Model, now: Timestamp) -> Vec<String> {
+fn problems(model: &Model, now: Timestamp) -> Vec<String> {
     const LINES_MAX: usize = 3;
     let mut lines = Vec::new();
     if let Some((since, why)) = &model.lost {
@@ -144,7 +144,7 @@ fn trouble(model: &Model, now: Timestamp) -> Vec<String> {
     }
     if let Some(snapshot) = &model.latest {
         lines.extend(snapshot.health.degraded.iter().map(|reason| format!("DEGRADED: {reason}")));
-        let others = snapshot.status.others_degraded();
+        let others = snapshot.status.degraded_peers();
         lines.extend(others.into_iter().map(|(node, reason)| format!("DEGRADED: {node}: {reason}")));
         let gone = snapshot.status.site.gone.iter();
         lines.extend(gone.map(|it| format!("GONE for {}: {}", duration(Duration::from_secs(it.seconds)), it.name)));
@@ -155,9 +155,9 @@ fn trouble(model: &Model, now: Timestamp) -> Vec<String> {
 }
 
 /// Formats the summary statistics as three lines of two columns.
-fn figures(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
+fn statistics(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
     let (cache, site) = (&snapshot.status.cache, &snapshot.status.site);
-    let Kept { today, total, .. } = snapshot.status.site.history;
+    let PersistentTotals { today, total, .. } = snapshot.status.site.history;
     let time = today.time_saved().filter(|time| time.as_secs() > 0);
     let time = time.map_or_else(String::new, |time| format!(" ({})", duration(time)));
     let stored: u64 = site.nodes.iter().map(|node| node.bytes).sum();
@@ -175,7 +175,7 @@ fn figures(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
     let figure = |(column, (name, text)): (usize, &(&str, String))| {
         let room = half.saturating_sub(13);
         // Shorten the first column by one character to leave a gap before the second.
-        let text = fitted(text, room.saturating_sub(usize::from(column == 0)));
+        let text = truncate(text, room.saturating_sub(usize::from(column == 0)));
         vec![Words::styled(format!("{name:<13}"), QUIET), Words::raw(format!("{text:<room$}"))]
     };
     figures.chunks(2).map(|pair| pair.iter().enumerate().flat_map(figure).collect::<Vec<_>>().into()).collect()
@@ -187,7 +187,7 @@ const SOURCES: [(&str, Color); 4] =
 
 /// The widths of a chart row's label, and of each of the two rates next to its bars.
 const NAME_WIDTH: u16 = 10;
-const FIGURE_WIDTH: u16 = 13;
+const RATE_WIDTH: u16 = 13;
 
 fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, theme: Theme) {
     if area.height == 0 {
@@ -199,7 +199,7 @@ fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, t
         Span::Days => "the last two days",
         Span::Month => "the last month",
     };
-    let [words, now_title, peak_title] = beside(title);
+    let [words, now_title, peak_title] = split_chart_row(title);
     frame.render_widget(Line::styled(format!("Traffic by source, {span}"), BOLD), words);
     frame.render_widget(Line::styled("NOW", QUIET).right_aligned(), now_title);
     frame.render_widget(Line::styled("PEAK", QUIET).right_aligned(), peak_title);
@@ -211,7 +211,7 @@ fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, t
     let rates = [&series.upstream, &series.peers, &series.disk, &series.memory];
     let lines = Layout::vertical([Constraint::Fill(1); SOURCES.len()]).areas::<{ SOURCES.len() }>(body);
     for (((name, colour), rates), line) in SOURCES.into_iter().zip(rates).zip(lines) {
-        let [bars, now, peak] = beside(line);
+        let [bars, now, peak] = split_chart_row(line);
         let [label, bars] = Layout::horizontal([Constraint::Length(NAME_WIDTH), Constraint::Min(0)]).areas(bars);
         let bottom = |area: Rect| Rect { y: area.bottom().saturating_sub(1), height: area.height.min(1), ..area };
         frame.render_widget(Line::raw(name), bottom(label));
@@ -230,9 +230,8 @@ fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, t
 }
 
 /// Splits a chart row into the main area, the current rate and the peak rate.
-fn beside(area: Rect) -> [Rect; 3] {
-    Layout::horizontal([Constraint::Min(0), Constraint::Length(FIGURE_WIDTH), Constraint::Length(FIGURE_WIDTH)])
-        .areas(area)
+fn split_chart_row(area: Rect) -> [Rect; 3] {
+    Layout::horizontal([Constraint::Min(0), Constraint::Length(RATE_WIDTH), Constraint::Length(RATE_WIDTH)]).areas(area)
 }
 
 /// Resamples the rates to `width` values, each of which is the mean of the rates that it covers.
@@ -276,16 +275,16 @@ fn panels(
 ) {
     /// The lines that an additional panel needs: a gap, a heading, the column titles and one row.
     const HEIGHT_MIN: u16 = 4;
-    let sheet_of = |panel: Panel| Sheet::of(panel, snapshot, now).sorted(model.place_of(panel));
+    let sheet_of = |panel: Panel| Sheet::of(panel, snapshot, now).sorted(model.state_of(panel));
     let below = |area: Rect, used: u16| Rect { y: area.y + used, height: area.height - used, ..area };
     let chosen = sheet_of(model.panel);
-    let place = model.place_of(model.panel);
+    let place = model.state_of(model.panel);
     let mut free = match chosen.lines.len().checked_sub(1) {
         Some(last) => {
             let selected = place.row.min(last);
             let used = table(frame, area, &chosen, place, Some(selected), theme);
             let counted = format!("{}/{}  {}", selected + 1, last + 1, chosen.lines[selected].detail);
-            frame.render_widget(Line::styled(fitted(&counted, usize::from(detail.width)), QUIET), detail);
+            frame.render_widget(Line::styled(truncate(&counted, usize::from(detail.width)), QUIET), detail);
             below(area, used)
         }
         None => {
@@ -301,13 +300,20 @@ fn panels(
         free = below(free, 1);
         frame.render_widget(Line::styled(panel.title(), BOLD), free);
         free = below(free, 1);
-        let used = table(frame, free, &sheet, model.place_of(panel), None, theme);
+        let used = table(frame, free, &sheet, model.state_of(panel), None, theme);
         free = below(free, used);
     }
 }
 
 /// Draws a table and returns the number of lines that it used.
-fn table(frame: &mut Frame<'_>, area: Rect, sheet: &Sheet, place: Place, selected: Option<usize>, theme: Theme) -> u16 {
+fn table(
+    frame: &mut Frame<'_>,
+    area: Rect,
+    sheet: &Sheet,
+    place: PanelState,
+    selected: Option<usize>,
+    theme: Theme,
+) -> u16 {
     let widths = widths(sheet, place.sort, usize::from(area.width));
     let mut lines = vec![Line::styled(titles(sheet, &widths, place.sort, place.is_reversed), QUIET)];
     let room = usize::from(area.height.saturating_sub(1));
@@ -316,7 +322,7 @@ fn table(frame: &mut Frame<'_>, area: Rect, sheet: &Sheet, place: Place, selecte
     for (i, line) in sheet.lines.iter().enumerate().skip(first).take(room) {
         let cells = line.cells.iter().zip(sheet.columns).zip(&widths);
         let cells: Vec<String> = cells.map(|((cell, column), width)| set(cell.text(), *column, *width)).collect();
-        let style = theme.tone(line.tone);
+        let style = theme.tone(line.severity);
         lines.push(Line::styled(cells.join("  "), if selected == Some(i) { style.patch(REVERSED) } else { style }));
     }
     let used = u16::try_from(lines.len()).unwrap_or(u16::MAX).min(area.height);
@@ -355,7 +361,7 @@ fn titles(sheet: &Sheet, widths: &[usize], sort: Option<usize>, is_reversed: boo
 }
 
 fn set(text: &str, column: Column, width: usize) -> String {
-    let text = fitted(text, width);
+    let text = truncate(text, width);
     match column {
         Column::Text(_) => format!("{text:<width$}"),
         Column::Number(_) => format!("{text:>width$}"),

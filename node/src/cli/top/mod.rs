@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use super::{WrongUsage, control};
+use super::{UsageError, control};
 use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::telemetry::history::Span;
@@ -24,46 +24,46 @@ use draw::Theme;
 use model::{Model, Reaction, Snapshot};
 
 /// The interval at which the node is polled and the screen is redrawn. Key presses also trigger a redraw.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout after which the node is shown as not responding. Polling continues regardless.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the live view until the user quits or a signal arrives.
 pub(super) fn run(socket: &Path) -> anyhow::Result<ExitCode> {
     if !io::stdout().is_terminal() {
         let advice = "`imirror top` needs a terminal, but standard output is not one. Use `imirror status` instead, with \
          --json for scripts.";
-        return Err(WrongUsage(advice.into()).into());
+        return Err(UsageError(advice.into()).into());
     }
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
-    let ended = runtime.block_on(show(socket.to_owned(), Theme::of_environment(|name| std::env::var(name).ok())));
+    let ended = runtime.block_on(show(socket.to_owned(), Theme::from_environment(|name| std::env::var(name).ok())));
     // Do not wait for a pending request to the node.
     runtime.shutdown_background();
     ended
 }
 
 async fn show(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
-    let mut ends = Ends::new()?;
-    let mut screen = Screen::open()?;
+    let mut ends = TerminationSignals::new()?;
+    let mut screen = FullScreenGuard::open()?;
     let mut keys = EventStream::new();
-    let mut tick = tokio::time::interval(EVERY);
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
     let clock = Clock::system();
     let mut model = Model::default();
-    let mut question = Some(ask(&socket, model.span()));
+    let mut query = Some(start_poll(&socket, model.span()));
     loop {
         screen.0.draw(|frame| draw::draw(frame, &model, clock.now(), theme)).context("cannot draw on the terminal")?;
         tokio::select! {
             event = keys.next() => match event {
-                Some(Ok(Event::Key(key))) => match model.key(key) {
+                Some(Ok(Event::Key(key))) => match model.handle_key(key) {
                     Reaction::None => {}
-                    Reaction::Ask => question = question.or_else(|| Some(ask(&socket, model.span()))),
-                    Reaction::End => return Ok(ExitCode::SUCCESS),
+                    Reaction::Poll => query = query.or_else(|| Some(start_poll(&socket, model.span()))),
+                    Reaction::Quit => return Ok(ExitCode::SUCCESS),
                     Reaction::Suspend => {
                         drop(screen);
                         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::STOP)?;
-                        screen = Screen::open()?;
+                        screen = FullScreenGuard::open()?;
                     }
                 },
                 // Other events, such as a resize, only need the redraw at the top of the loop.
@@ -71,24 +71,24 @@ async fn show(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
                 Some(Err(error)) => return Err(error).context("cannot read keyboard input"),
                 None => return Ok(ExitCode::SUCCESS),
             },
-            answer = answer(&mut question) => model.told(answer, clock.now()),
-            _ = tick.tick() => question = question.or_else(|| Some(ask(&socket, model.span()))),
-            code = ends.come() => return Ok(code),
+            response = poll_result(&mut query) => model.update(response, clock.now()),
+            _ = tick.tick() => query = query.or_else(|| Some(start_poll(&socket, model.span()))),
+            code = ends.wait() => return Ok(code),
         }
     }
 }
 
 /// Holds the terminal in full-screen mode. The terminal is restored on drop, which covers signals and errors, and
 /// before the message of a panic is printed.
-struct Screen(ratatui::DefaultTerminal);
+struct FullScreenGuard(ratatui::DefaultTerminal);
 
-impl Screen {
+impl FullScreenGuard {
     fn open() -> anyhow::Result<Self> {
         Ok(Self(ratatui::try_init().context("cannot initialise the terminal")?))
     }
 }
 
-impl Drop for Screen {
+impl Drop for FullScreenGuard {
     fn drop(&mut self) {
         // Ignore errors, because a terminal that has been closed does not need to be restored.
         let _ = ratatui::try_restore();
@@ -96,13 +96,13 @@ impl Drop for Screen {
 }
 
 /// Catches the termination signals, whose default action would exit without restoring the terminal.
-struct Ends {
+struct TerminationSignals {
     terminate: Signal,
     interrupt: Signal,
     hang_up: Signal,
 }
 
-impl Ends {
+impl TerminationSignals {
     fn new() -> anyhow::Result<Self> {
         let of = |kind| signal(kind).context("cannot install signal handlers");
         Ok(Self {
@@ -113,7 +113,7 @@ impl Ends {
     }
 
     /// Waits for a signal. Returns 128 plus its number, which is the exit code that a shell reports for that signal.
-    async fn come(&mut self) -> ExitCode {
+    async fn wait(&mut self) -> ExitCode {
         let signal = tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate(),
             _ = self.interrupt.recv() => SignalKind::interrupt(),
@@ -123,27 +123,27 @@ impl Ends {
     }
 }
 
-type Answer = anyhow::Result<Snapshot>;
+type PollResult = anyhow::Result<Snapshot>;
 
-fn ask(socket: &Path, span: Span) -> JoinHandle<Answer> {
+fn start_poll(socket: &Path, span: Span) -> JoinHandle<PollResult> {
     let socket = socket.to_owned();
     tasks::blocking("ask the node", move || {
-        let get = |path: &str| control::ask_within(&socket, "GET", path, Some(PATIENCE));
+        let get = |path: &str| control::request_with_timeout(&socket, "GET", path, Some(TIMEOUT));
         Ok(Snapshot {
-            status: super::understood(get("/-/api/status")?)?,
-            health: super::understood(get("/-/api/health")?)?,
+            status: super::parse_response(get("/-/api/status")?)?,
+            health: super::parse_response(get("/-/api/health")?)?,
             span,
-            series: super::understood(get(&format!("/-/api/history?span={}", span.name()))?)?,
+            series: super::parse_response(get(&format!("/-/api/history?span={}", span.name()))?)?,
         })
     })
 }
 
 /// Waits for the response to the pending request, or forever if there is none. This function is cancel-safe.
-async fn answer(question: &mut Option<JoinHandle<Answer>>) -> Answer {
-    let Some(task) = question else { return std::future::pending().await };
-    let answer = task.await;
-    *question = None;
-    answer.unwrap_or_else(|panic| Err(panic.into()))
+async fn poll_result(query: &mut Option<JoinHandle<PollResult>>) -> PollResult {
+    let Some(task) = query else { return std::future::pending().await };
+    let response = task.await;
+    *query = None;
+    response.unwrap_or_else(|panic| Err(panic.into()))
 }
 
 #[cfg(test)]

@@ -61,7 +61,7 @@ impl Panel {
 
 /// The sort order and the selected row of a panel.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct PanelState {
     /// The index of the sort column. `None` keeps the default order.
     pub(super) sort: Option<usize>,
     pub(super) is_reversed: bool,
@@ -75,7 +75,7 @@ pub(super) struct Model {
     /// When the node stopped responding, and the latest error. It is `None` while the node responds.
     pub(super) lost: Option<(Timestamp, String)>,
     pub(super) panel: Panel,
-    places: [Place; Panel::ALL.len()],
+    panel_states: [PanelState; Panel::ALL.len()],
     span: Span,
     pub(super) shows_help: bool,
 }
@@ -85,8 +85,8 @@ pub(super) struct Model {
 pub(super) enum Reaction {
     None,
     /// Poll the node now, because the view needs data that has not been requested yet.
-    Ask,
-    End,
+    Poll,
+    Quit,
     /// Suspend the process, as Ctrl-Z does.
     Suspend,
 }
@@ -97,7 +97,7 @@ impl Default for Model {
             latest: None,
             lost: None,
             panel: Panel::Nodes,
-            places: Default::default(),
+            panel_states: Default::default(),
             span: Span::Hour,
             shows_help: false,
         }
@@ -106,8 +106,8 @@ impl Default for Model {
 
 impl Model {
     /// Updates the model with the result of a poll. After a failure, the previous data stays on the screen.
-    pub(super) fn told(&mut self, answer: anyhow::Result<Snapshot>, now: Timestamp) {
-        match answer {
+    pub(super) fn update(&mut self, response: anyhow::Result<Snapshot>, now: Timestamp) {
+        match response {
             Ok(snapshot) => {
                 self.latest = Some(snapshot);
                 self.lost = None;
@@ -117,21 +117,21 @@ impl Model {
                 self.lost = Some((since, format!("{error:#}")));
             }
         }
-        self.keep_within();
+        self.clamp_selection();
     }
 
-    pub(super) fn key(&mut self, key: KeyEvent) -> Reaction {
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> Reaction {
         if key.kind == KeyEventKind::Release {
             return Reaction::None;
         }
         let with_control = key.modifiers.contains(KeyModifiers::CONTROL);
         match key.code {
-            KeyCode::Char('c') if with_control => return Reaction::End,
+            KeyCode::Char('c') if with_control => return Reaction::Quit,
             KeyCode::Char('z') if with_control => return Reaction::Suspend,
             KeyCode::Char(_) if with_control => return Reaction::None,
             // Any key closes the help screen and has no other effect.
             _ if self.shows_help => self.shows_help = false,
-            KeyCode::Char('q') | KeyCode::Esc => return Reaction::End,
+            KeyCode::Char('q') | KeyCode::Esc => return Reaction::Quit,
             KeyCode::Char('?' | 'h') | KeyCode::F(1) => self.shows_help = true,
             KeyCode::Tab | KeyCode::Right => self.panel = self.panel.moved(1),
             KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.moved(-1),
@@ -140,17 +140,17 @@ impl Model {
             KeyCode::Down | KeyCode::Char('j') => self.move_row(1),
             KeyCode::PageUp => self.move_row(-10),
             KeyCode::PageDown => self.move_row(10),
-            KeyCode::Home => self.place_mut().row = 0,
+            KeyCode::Home => self.state_mut().row = 0,
             KeyCode::End => self.move_row(isize::MAX),
             KeyCode::Char('s') => self.sort_by_next(),
-            KeyCode::Char('r') => self.place_mut().is_reversed ^= true,
+            KeyCode::Char('r') => self.state_mut().is_reversed ^= true,
             KeyCode::Char('t') => {
                 self.span = match self.span {
                     Span::Hour => Span::Days,
                     Span::Days => Span::Month,
                     Span::Month => Span::Hour,
                 };
-                return Reaction::Ask;
+                return Reaction::Poll;
             }
             _ => {}
         }
@@ -162,17 +162,17 @@ impl Model {
         self.span
     }
 
-    pub(super) fn place_of(&self, panel: Panel) -> Place {
-        self.places[panel as usize]
+    pub(super) fn state_of(&self, panel: Panel) -> PanelState {
+        self.panel_states[panel as usize]
     }
 
-    fn place_mut(&mut self) -> &mut Place {
-        &mut self.places[self.panel as usize]
+    fn state_mut(&mut self) -> &mut PanelState {
+        &mut self.panel_states[self.panel as usize]
     }
 
     fn sort_by_next(&mut self) {
         let columns = Sheet::columns(self.panel);
-        let place = self.place_mut();
+        let place = self.state_mut();
         place.is_reversed = false;
         place.sort = match place.sort {
             None => (columns > 0).then_some(0),
@@ -182,12 +182,12 @@ impl Model {
 
     fn move_row(&mut self, by: isize) {
         let rows = self.rows();
-        let place = self.place_mut();
+        let place = self.state_mut();
         place.row = place.row.saturating_add_signed(by).min(rows.saturating_sub(1));
     }
 
     /// Clamps the selected row of every panel, because rows can disappear between polls.
-    fn keep_within(&mut self) {
+    fn clamp_selection(&mut self) {
         let panel = self.panel;
         for each in Panel::ALL {
             self.panel = each;

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use super::model::{Panel, Place, Snapshot};
+use super::model::{Panel, PanelState, Snapshot};
 use crate::cli::screen::{bytes, duration, file_name};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{Download, Prefetcher};
@@ -27,7 +27,7 @@ pub(super) enum Column {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Line {
     pub(super) cells: Vec<Cell>,
-    pub(super) tone: Tone,
+    pub(super) severity: Severity,
     /// The full description of the row, which is displayed when it is selected because cells can be truncated.
     pub(super) detail: String,
 }
@@ -41,7 +41,7 @@ pub(super) enum Cell {
 
 /// The severity of a row, which determines its colour. The row's text must convey the same information.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tone {
+pub(super) enum Severity {
     Plain,
     Good,
     Warning,
@@ -64,7 +64,7 @@ const DOWNLOADS: &[Column] =
 const POPULAR: &[Column] = &[Text("PACKAGE"), Number("DEMAND"), Number("COPIES")];
 const REPOSITORIES: &[Column] =
     &[Text("REPOSITORY"), Text("GENERATION"), Number("AGE"), Number("PACKAGES"), Text("FROM")];
-const HELPER: &[Column] = &[Text("NODE"), Text("ITEM"), Text("STATUS")];
+const PREFETCHER: &[Column] = &[Text("NODE"), Text("ITEM"), Text("STATUS")];
 const CLIENTS: &[Column] =
     &[Text("CLIENT"), Number("LAST SEEN"), Number("REQUESTS"), Number("RECEIVED"), Number("SAVED"), Text("NODE")];
 const ERRORS: &[Column] = &[Number("LAST"), Number("TIMES"), Text("NODE"), Text("REQUEST"), Text("ERROR")];
@@ -87,14 +87,16 @@ impl Sheet {
             Panel::Downloads => (downloads(snapshot), "No downloads are in progress."),
             Panel::Popular => (popular(snapshot), "No packages have been requested yet."),
             Panel::Repositories => (repositories(snapshot, now), "No repository metadata has been requested yet."),
-            Panel::Prefetcher => (helpers(snapshot), "The prefetcher is disabled. Set `helper.enabled` to enable it."),
+            Panel::Prefetcher => {
+                (prefetchers(snapshot), "The prefetcher is disabled. Set `helper.enabled` to enable it.")
+            }
             Panel::Errors => (errors(snapshot, now), "No recent errors."),
             Panel::Clients => (clients(snapshot, now), "No clients have been served yet."),
         };
         Self { columns: titles(panel), lines, empty }
     }
 
-    pub(super) fn sorted(mut self, place: Place) -> Self {
+    pub(super) fn sorted(mut self, place: PanelState) -> Self {
         if let Some(column) = place.sort {
             // The sort is stable, so rows with equal keys keep their default order.
             self.lines.sort_by(|a, b| compare(&a.cells[column], &b.cells[column]));
@@ -141,7 +143,7 @@ fn titles(panel: Panel) -> &'static [Column] {
         Panel::Downloads => DOWNLOADS,
         Panel::Popular => POPULAR,
         Panel::Repositories => REPOSITORIES,
-        Panel::Prefetcher => HELPER,
+        Panel::Prefetcher => PREFETCHER,
         Panel::Errors => ERRORS,
         Panel::Clients => CLIENTS,
     }
@@ -161,9 +163,9 @@ fn nodes(snapshot: &Snapshot) -> Vec<Line> {
     let line = |node: &&crate::telemetry::status::Member| {
         let is_own = node.id == *own;
         let tone = match node.state.as_str() {
-            "alive" => Tone::Good,
-            "dead" => Tone::Bad,
-            _ => Tone::Warning,
+            "alive" => Severity::Good,
+            "dead" => Severity::Bad,
+            _ => Severity::Warning,
         };
         let cells = vec![
             Cell::Text(node.name.clone()),
@@ -176,7 +178,7 @@ fn nodes(snapshot: &Snapshot) -> Vec<Line> {
         ];
         let this = if is_own { ", this node" } else { "" };
         let detail = format!("{} at {}: {}, id {}{this}", node.name, node.address, node.state, node.id);
-        Line { cells, tone, detail }
+        Line { cells, severity: tone, detail }
     };
     let gone = snapshot.status.site.gone.iter().map(|node| {
         let ago = duration(Duration::from_secs(node.seconds));
@@ -185,7 +187,7 @@ fn nodes(snapshot: &Snapshot) -> Vec<Line> {
                 .into_iter()
                 .chain(std::iter::repeat_with(Cell::unknown).take(4))
                 .collect(),
-            tone: Tone::Bad,
+            severity: Severity::Bad,
             detail: format!("{} at {} has been missing for {ago}", node.name, node.address),
         }
     });
@@ -213,9 +215,9 @@ fn downloads(snapshot: &Snapshot) -> Vec<Line> {
         ];
         let total = download.total.map_or_else(String::new, |total| format!(" of {}", bytes(total)));
         let detail = format!("{}{total} from {what} {host} to {node}: {}", bytes(download.bytes), download.url);
-        Line { cells, tone: Tone::Plain, detail }
+        Line { cells, severity: Severity::Plain, detail }
     };
-    snapshot.status.downloads_of_site().iter().map(line).collect()
+    snapshot.status.site_downloads().iter().map(line).collect()
 }
 
 fn popular(snapshot: &Snapshot) -> Vec<Line> {
@@ -225,7 +227,7 @@ fn popular(snapshot: &Snapshot) -> Vec<Line> {
             Cell::Number(popular.demand, format!("{:.1}", popular.demand)),
             if popular.copies == 0 { Cell::unknown() } else { Cell::count(popular.copies) },
         ],
-        tone: Tone::Plain,
+        severity: Severity::Plain,
         detail: format!(
             "{}: requested {:.0} times in recent weeks, {} in the site",
             popular.name,
@@ -241,8 +243,8 @@ fn copies(copies: u64) -> String {
 }
 
 fn repositories(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
-    let repos = snapshot.status.repos_of_site().into_iter().map(|repo| {
-        let made = repo.made();
+    let repos = snapshot.status.site_repos().into_iter().map(|repo| {
+        let made = repo.published();
         let age = made.map_or_else(Cell::unknown, |made| {
             let age = now.since(made);
             Cell::Number(age.as_secs_f64(), duration(age))
@@ -261,42 +263,42 @@ fn repositories(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             if repo.roots.is_empty() { Cell::unknown() } else { Cell::count(repo.packages()) },
             Cell::Text(from),
         ];
-        Line { cells, tone: Tone::Plain, detail }
+        Line { cells, severity: Severity::Plain, detail }
     });
     repos.collect()
 }
 
-fn helpers(snapshot: &Snapshot) -> Vec<Line> {
-    let helpers = snapshot.status.prefetching_of_site();
-    helpers.into_iter().flat_map(|(node, it)| helper(node, it)).collect()
+fn prefetchers(snapshot: &Snapshot) -> Vec<Line> {
+    let helpers = snapshot.status.site_prefetchers();
+    helpers.into_iter().flat_map(|(node, it)| prefetcher(node, it)).collect()
 }
 
-fn helper(node: &str, helper: &Prefetcher) -> Vec<Line> {
-    let line = |tone: Tone, what: &str, how: String| Line {
+fn prefetcher(node: &str, prefetcher: &Prefetcher) -> Vec<Line> {
+    let line = |tone: Severity, what: &str, how: String| Line {
         detail: format!("{node}: {what}: {how}"),
         cells: vec![Cell::Text(node.into()), Cell::Text(what.into()), Cell::Text(how)],
-        tone,
+        severity: tone,
     };
-    let plain = |what: &str, how: String| line(Tone::Plain, what, how);
+    let plain = |what: &str, how: String| line(Severity::Plain, what, how);
     let mut lines = vec![
-        plain("state", helper.doing.clone()),
-        plain("packages cached", format!("{} of {} selected", helper.present, helper.wanted)),
-        plain("bytes cached", format!("{} of {}", bytes(helper.bytes_present), bytes(helper.bytes_wanted))),
+        plain("state", prefetcher.doing.clone()),
+        plain("packages cached", format!("{} of {} selected", prefetcher.present, prefetcher.wanted)),
+        plain("bytes cached", format!("{} of {}", bytes(prefetcher.bytes_present), bytes(prefetcher.bytes_wanted))),
     ];
-    if let Some(current) = &helper.current {
+    if let Some(current) = &prefetcher.current {
         lines.push(plain("fetching", format!("{} at {}/s", file_name(&current.url), bytes(current.rate))));
     }
-    if let Some(seconds) = helper.seconds_left {
+    if let Some(seconds) = prefetcher.seconds_left {
         lines.push(plain("time left", duration(Duration::from_secs(seconds))));
     }
-    if helper.failed > 0 {
-        let how = format!("{} (see `imirror prefetch list`)", helper.failed);
-        lines.push(line(Tone::Bad, "failed", how));
+    if prefetcher.failed > 0 {
+        let how = format!("{} (see `imirror prefetch list`)", prefetcher.failed);
+        lines.push(line(Severity::Bad, "failed", how));
     }
-    if helper.is_cut {
-        lines.push(line(Tone::Warning, "over the limit", "low-priority packages are skipped".into()));
+    if prefetcher.is_cut {
+        lines.push(line(Severity::Warning, "over the limit", "low-priority packages are skipped".into()));
     }
-    lines.extend(helper.missing.iter().map(|missing| line(Tone::Warning, "not found", missing.clone())));
+    lines.extend(prefetcher.missing.iter().map(|missing| line(Severity::Warning, "not found", missing.clone())));
     lines
 }
 
@@ -306,7 +308,7 @@ fn clients(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
         let ago = now.since(at);
         Cell::Number(-ago.as_secs_f64(), format!("{} ago", duration(ago)))
     };
-    let refused = snapshot.status.refused_of_site().into_iter().map(|(node, it)| Line {
+    let refused = snapshot.status.site_refused().into_iter().map(|(node, it)| Line {
         cells: vec![
             Cell::Text(it.name.clone()),
             seen(it.last_seen),
@@ -315,10 +317,10 @@ fn clients(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::unknown(),
             Cell::Text(node.to_owned()),
         ],
-        tone: Tone::Bad,
+        severity: Severity::Bad,
         detail: format!("{} was refused by {node}. Run `imirror clients` there to see how to allow it.", it.name),
     });
-    let clients = snapshot.status.clients_of_site().into_iter().map(|(node, it)| Line {
+    let clients = snapshot.status.site_clients().into_iter().map(|(node, it)| Line {
         detail: format!(
             "{} received {} ({} saved), most recently from {node}",
             it.name,
@@ -333,13 +335,13 @@ fn clients(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::bytes(it.bytes_saved),
             Cell::Text(node.to_owned()),
         ],
-        tone: Tone::Plain,
+        severity: Severity::Plain,
     });
     refused.chain(clients).collect()
 }
 
 fn errors(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
-    let errors = snapshot.status.errors_of_site();
+    let errors = snapshot.status.site_errors();
     let failures = errors.iter().map(|(node, failure)| {
         let ago = now.since(failure.at);
         // Negate the age, so that the most recent failure sorts first.
@@ -350,7 +352,7 @@ fn errors(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Text(file_name(&failure.what).to_owned()),
             Cell::Text(failure.why.clone()),
         ];
-        Line { cells, tone: Tone::Bad, detail: format!("at {node}: {}: {}", failure.what, failure.why) }
+        Line { cells, severity: Severity::Bad, detail: format!("at {node}: {}: {}", failure.what, failure.why) }
     });
     let hosts = snapshot.health.unreachable.iter().map(|host| {
         let (name, why) = host.split_once(": ").unwrap_or((host, ""));
@@ -361,7 +363,7 @@ fn errors(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Text(name.to_owned()),
             Cell::Text(why.to_owned()),
         ];
-        Line { cells, tone: Tone::Warning, detail: format!("currently unreachable: {host}") }
+        Line { cells, severity: Severity::Warning, detail: format!("currently unreachable: {host}") }
     });
     hosts.chain(failures).collect()
 }

@@ -8,7 +8,7 @@ use super::draw::{Theme, draw};
 use super::model::{Model, Panel, Reaction, Snapshot};
 use super::sheet::Sheet;
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::{History, Span, Sums};
+use crate::telemetry::history::{History, Span, TrafficTotals};
 use crate::telemetry::status::{Failure, Health, Prefetcher, Status};
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
@@ -54,11 +54,11 @@ fn snapshot() -> Snapshot {
     let health = Health { degraded: vec![], unreachable: vec!["example.net: it refused the connection".into()] };
     let mut history = History::default();
     for i in 0..180u64 {
-        let sums = Sums {
+        let sums = TrafficTotals {
             bytes_from_upstream: i * i * 9000,
             bytes_from_disk: i * 5_000_000,
             bytes_from_memory: i / 60 * 400_000_000,
-            ..Sums::default()
+            ..TrafficTotals::default()
         };
         history.record(Timestamp(NOW.0 - (179 - i) * 10_000), sums);
     }
@@ -67,12 +67,12 @@ fn snapshot() -> Snapshot {
 
 fn live() -> Model {
     let mut model = Model::default();
-    model.told(Ok(snapshot()), NOW);
+    model.update(Ok(snapshot()), NOW);
     model
 }
 
 fn press(model: &mut Model, codes: &[KeyCode]) -> Reaction {
-    codes.iter().fold(Reaction::None, |_, code| model.key(KeyEvent::new(*code, KeyModifiers::NONE)))
+    codes.iter().fold(Reaction::None, |_, code| model.handle_key(KeyEvent::new(*code, KeyModifiers::NONE)))
 }
 
 fn drawn(model: &Model, theme: Theme, width: u16, height: u16) -> Terminal<TestBackend> {
@@ -123,16 +123,16 @@ fn without_a_node_it_says_so_and_goes_on() {
     let mut model = Model::default();
     assert_eq!(seen(&model, 80, 24).lines().next(), Some("imirror  connecting"));
     let gone = || Err(anyhow::anyhow!("no node is running on this machine"));
-    model.told(gone(), Timestamp(NOW.0 - 65_000));
-    model.told(gone(), NOW);
+    model.update(gone(), Timestamp(NOW.0 - 65_000));
+    model.update(gone(), NOW);
     insta::assert_snapshot!(seen(&model, 80, 24).lines().take(4).collect::<Vec<_>>().join("\n"), @r##"
 imirror  no response
 NO RESPONSE for 1 min 5 s; retrying every second
 no node is running on this machine
 "##);
-    model.told(Ok(snapshot()), NOW);
+    model.update(Ok(snapshot()), NOW);
     assert_eq!(seen(&model, 80, 24), seen(&live(), 80, 24));
-    model.told(gone(), NOW);
+    model.update(gone(), NOW);
     let screen = seen(&model, 80, 24);
     assert!(
         screen.contains("NO RESPONSE for 0 s; the data below is out of date") && screen.contains("lab2"),
@@ -140,7 +140,7 @@ no node is running on this machine
     );
     let mut degraded = snapshot();
     degraded.health.degraded = vec!["the cache folder is read-only".into(); 9];
-    model.told(Ok(degraded), NOW);
+    model.update(Ok(degraded), NOW);
     assert_eq!(seen(&model, 80, 24).matches("DEGRADED: the cache folder is read-only").count(), 3);
 }
 
@@ -158,7 +158,7 @@ fn colour_and_unicode_follow_the_environment() {
     let chart: String = ascii.backend().buffer().content()[80 * 4..80 * 9].iter().map(|cell| cell.symbol()).collect();
     assert!(chart.is_ascii() && chart.contains('#'), "{chart}");
     let theme = |variables: &[(&str, &str)]| {
-        Theme::of_environment(|name| {
+        Theme::from_environment(|name| {
             variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
         })
     };
@@ -185,28 +185,28 @@ fn keys_switch_panels_and_quit() {
         assert_eq!(press(&mut model, &[key]), Reaction::None);
         assert_eq!(model.panel, panel);
     }
-    assert_eq!(press(&mut model, &[KeyCode::Char('t')]), Reaction::Ask);
+    assert_eq!(press(&mut model, &[KeyCode::Char('t')]), Reaction::Poll);
     assert_eq!(model.span(), Span::Days);
     // The chart stays empty until the node has sent data for the newly selected span.
     let chart = seen(&model, 80, 24).lines().skip(5).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
     assert!(chart[0].starts_with("Traffic by source, the last two days") && chart[1].is_empty(), "{chart:?}");
     press(&mut model, &[KeyCode::Char('?')]);
     assert_eq!(press(&mut model, &[KeyCode::Char('q')]), Reaction::None, "it takes the help away");
-    assert_eq!(press(&mut model, &[KeyCode::Char('q')]), Reaction::End);
-    assert_eq!(press(&mut model, &[KeyCode::Esc]), Reaction::End);
+    assert_eq!(press(&mut model, &[KeyCode::Char('q')]), Reaction::Quit);
+    assert_eq!(press(&mut model, &[KeyCode::Esc]), Reaction::Quit);
     let with_control = |c| KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL);
-    assert_eq!(model.key(with_control('c')), Reaction::End);
-    assert_eq!(model.key(with_control('z')), Reaction::Suspend);
-    assert_eq!(model.key(with_control('q')), Reaction::None);
+    assert_eq!(model.handle_key(with_control('c')), Reaction::Quit);
+    assert_eq!(model.handle_key(with_control('z')), Reaction::Suspend);
+    assert_eq!(model.handle_key(with_control('q')), Reaction::None);
     let release = KeyEvent { kind: KeyEventKind::Release, ..with_control('c') };
-    assert_eq!(model.key(release), Reaction::None);
+    assert_eq!(model.handle_key(release), Reaction::None);
 }
 
 #[test]
 fn rows_are_sorted_by_any_column_and_selected() {
     let mut model = live();
     let first = |model: &Model| {
-        let sheet = Sheet::of(model.panel, model.latest.as_ref().unwrap(), NOW).sorted(model.place_of(model.panel));
+        let sheet = Sheet::of(model.panel, model.latest.as_ref().unwrap(), NOW).sorted(model.state_of(model.panel));
         sheet.lines[0].cells[0].text().to_owned()
     };
     assert_eq!(first(&model), "lab1", "this node");
@@ -220,17 +220,17 @@ fn rows_are_sorted_by_any_column_and_selected() {
     assert!(seen(&model, 80, 24).contains("LOAD v"));
     // Advancing past the last column restores the default order.
     press(&mut model, &[KeyCode::Char('s'); 2]);
-    assert_eq!((model.place_of(model.panel).sort, first(&model).as_str()), (None, "lab1"));
+    assert_eq!((model.state_of(model.panel).sort, first(&model).as_str()), (None, "lab1"));
     press(&mut model, &[KeyCode::Down; 9]);
-    assert_eq!(model.place_of(model.panel).row, 2);
+    assert_eq!(model.state_of(model.panel).row, 2);
     press(&mut model, &[KeyCode::Home, KeyCode::PageDown, KeyCode::Up]);
-    assert_eq!(model.place_of(model.panel).row, 1);
+    assert_eq!(model.state_of(model.panel).row, 1);
     // The selection must stay valid when rows disappear.
     press(&mut model, &[KeyCode::End]);
     let mut fewer = snapshot();
     fewer.status.site.nodes.truncate(1);
-    model.told(Ok(fewer), NOW);
-    assert_eq!(model.place_of(model.panel).row, 0);
+    model.update(Ok(fewer), NOW);
+    assert_eq!(model.state_of(model.panel).row, 0);
 }
 
 #[test]
@@ -256,10 +256,10 @@ proptest! {
         many.status.site.nodes = vec![many.status.site.nodes[0].clone(); nodes];
         many.status.site.nodes.iter_mut().for_each(|node| node.name.clone_from(&name));
         let mut model = live();
-        model.told(Ok(many), NOW);
+        model.update(Ok(many), NOW);
         press(&mut model, &keys);
         drawn(&model, PLAIN, width, height);
-        model.told(Ok(snapshot()), NOW);
+        model.update(Ok(snapshot()), NOW);
         drawn(&model, PLAIN, width, height);
     }
 }

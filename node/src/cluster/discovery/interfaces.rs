@@ -7,7 +7,7 @@ use if_addrs::Interface;
 use crate::os::{net, netlink};
 
 /// Name prefixes of interfaces for containers, virtual machines and overlay networks.
-const INSIDE: [&str; 32] = [
+const VIRTUAL_PREFIXES: [&str; 32] = [
     "veth",
     "ve-",
     "vb-",
@@ -43,7 +43,7 @@ const INSIDE: [&str; 32] = [
 ];
 
 /// Names of tunnels and pseudo-interfaces, which can be followed by a number.
-const NOWHERE: [&str; 15] = [
+const TUNNEL_NAMES: [&str; 15] = [
     "lo",
     "tun",
     "tap",
@@ -63,12 +63,12 @@ const NOWHERE: [&str; 15] = [
 
 /// Returns whether other nodes may be reachable through the interface `name`. Unknown names are accepted, because
 /// administrators and distributions name interfaces freely.
-pub(super) fn leads_to_the_site(name: &str) -> bool {
+pub(super) fn may_reach_peers(name: &str) -> bool {
     let number = |rest: &str| rest.bytes().all(|b| b.is_ascii_digit());
-    let is_nowhere = NOWHERE.iter().any(|kind| name.strip_prefix(kind).is_some_and(number));
+    let is_nowhere = TUNNEL_NAMES.iter().any(|kind| name.strip_prefix(kind).is_some_and(number));
     // Docker names its bridges `br-` plus a hash. Other bridges, such as `br-lan`, are real networks.
     let is_of_docker = |hash: &str| hash.len() == 12 && hash.bytes().all(|b| b.is_ascii_hexdigit());
-    let is_inside = INSIDE.iter().any(|kind| name.starts_with(kind));
+    let is_inside = VIRTUAL_PREFIXES.iter().any(|kind| name.starts_with(kind));
     !is_nowhere && !is_inside && !name.strip_prefix("br-").is_some_and(is_of_docker)
 }
 
@@ -77,7 +77,7 @@ pub(super) fn links() -> Vec<String> {
     let all = if_addrs::get_if_addrs().unwrap_or_default();
     let mut names: Vec<String> = all
         .into_iter()
-        .filter(|i| leads_to_the_site(&i.name) && i.is_oper_up() && !i.is_loopback())
+        .filter(|i| may_reach_peers(&i.name) && i.is_oper_up() && !i.is_loopback())
         .map(|i| i.name)
         .collect();
     names.sort_unstable();
@@ -102,7 +102,7 @@ pub fn own_addresses(listen: SocketAddr) -> Vec<SocketAddr> {
 fn best_first(all: &[Interface], listen: SocketAddr, towards_the_world: Option<IpAddr>) -> Vec<SocketAddr> {
     let serves = |ip: IpAddr| listen.is_ipv6() || ip.is_ipv4();
     let usable = |interface: &&Interface| {
-        leads_to_the_site(&interface.name)
+        may_reach_peers(&interface.name)
             && interface.is_oper_up()
             && !interface.is_p2p()
             && !interface.is_loopback()
@@ -155,7 +155,7 @@ mod tests {
             "vlan-office",
             "ens18",
         ] {
-            assert!(leads_to_the_site(name), "{name}");
+            assert!(may_reach_peers(name), "{name}");
         }
         for name in [
             "lo",
@@ -200,7 +200,7 @@ mod tests {
             "ve-web",
             "mpqemubr0",
         ] {
-            assert!(!leads_to_the_site(name), "{name}");
+            assert!(!may_reach_peers(name), "{name}");
         }
     }
 
@@ -217,11 +217,11 @@ mod tests {
             interface("wlan0", 4, "203.0.113.2"),
         ];
         all[7].oper_status = IfOperStatus::Down;
-        let told = |listen: &str| -> Vec<String> {
+        let advertised = |listen: &str| -> Vec<String> {
             best_first(&all, listen.parse().unwrap(), None).iter().map(ToString::to_string).collect()
         };
-        assert_eq!(told("[::]:1"), ["192.0.2.1:1", "203.0.113.1:1", "[2001:db8::1]:1", "198.51.100.1:1"]);
-        assert_eq!(told("0.0.0.0:1"), ["192.0.2.1:1", "203.0.113.1:1", "198.51.100.1:1"]);
+        assert_eq!(advertised("[::]:1"), ["192.0.2.1:1", "203.0.113.1:1", "[2001:db8::1]:1", "198.51.100.1:1"]);
+        assert_eq!(advertised("0.0.0.0:1"), ["192.0.2.1:1", "203.0.113.1:1", "198.51.100.1:1"]);
         assert_eq!(own_addresses("192.0.2.9:7".parse().unwrap()), ["192.0.2.9:7".parse().unwrap()]);
     }
 
@@ -238,8 +238,8 @@ mod tests {
             // The default route is a VPN, through which the other nodes are not reachable.
             ("203.0.113.1", ["192.0.2.1:1", "198.51.100.1:1", "[2001:db8::1]:1"]),
         ] {
-            let told = best_first(&all, "[::]:1".parse().unwrap(), Some(towards_the_world.parse().unwrap()));
-            assert_eq!(told.iter().map(ToString::to_string).collect::<Vec<_>>(), expected);
+            let advertised = best_first(&all, "[::]:1".parse().unwrap(), Some(towards_the_world.parse().unwrap()));
+            assert_eq!(advertised.iter().map(ToString::to_string).collect::<Vec<_>>(), expected);
         }
     }
 }

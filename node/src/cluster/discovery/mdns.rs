@@ -15,14 +15,14 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Announcement, Candidate, How, Neighbour, Neighbours, interfaces};
-use crate::cluster::site::plain;
+use super::{Announcement, Candidate, DiscoveryMethod, Neighbour, Neighbours, interfaces};
+use crate::cluster::site::sanitise_name;
 use crate::os::clock::Clock;
 
 /// The service type for nodes.
-const NODES: &str = "_imirror._udp.local.";
+const NODE_SERVICE: &str = "_imirror._udp.local.";
 /// The service type that apt proxy auto-detection looks for. Other caches announce it too.
-const PROXIES: &str = "_apt_proxy._tcp.local.";
+const PROXY_SERVICE: &str = "_apt_proxy._tcp.local.";
 /// The version of the announcement format, which is independent of the imirror version.
 const VERSION: &str = "1";
 
@@ -34,17 +34,17 @@ const ADDRESSES_MAX: usize = 16;
 /// memory.
 const INSTANCES_MAX: usize = 1024;
 
-const ADDRESSES_CHECKED_EVERY_SECONDS: u32 = 2;
+const ADDRESS_CHECK_SECONDS: u32 = 2;
 /// The maximum number of proxy addresses to try.
 const PROXIES_MAX: usize = 16;
-const LOOKED_AGAIN_AFTER: Duration = Duration::from_secs(30);
-const AFTER_A_GOODBYE: Duration = Duration::from_secs(3);
+const BROWSE_AGAIN_DELAY: Duration = Duration::from_secs(30);
+const DELAY_AFTER_GOODBYE: Duration = Duration::from_secs(3);
 /// The delay before announcing an address change. It exceeds the time needed to probe for a name and announce it twice
 /// (RFC 6762, section 8).
-const ANNOUNCED_AGAIN_AFTER: Duration = Duration::from_secs(3);
-const STARTED_AGAIN_AFTER: Duration = Duration::from_secs(5);
-const HOST_ASKED_FOR_MILLISECONDS: u64 = 5000;
-const GOODBYE_MAX: Duration = Duration::from_secs(1);
+const REANNOUNCE_DELAY: Duration = Duration::from_secs(3);
+const RESTART_DELAY: Duration = Duration::from_secs(5);
+const HOST_QUERY_MILLISECONDS: u64 = 5000;
+const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs discovery until `leaving` is set or the receiver of `found` is dropped.
 pub(super) async fn run(
@@ -80,7 +80,7 @@ pub(super) async fn run(
         }
         tracing::debug!("multicast DNS was restarted");
         tokio::select! {
-            () = sleep(STARTED_AGAIN_AFTER) => {}
+            () = sleep(RESTART_DELAY) => {}
             _ = leaving.wait_for(|leaving| *leaving) => return,
             () = found.closed() => return,
         }
@@ -97,12 +97,12 @@ pub(super) fn listen() -> io::Result<()> {
 }
 
 /// Returns the first apt proxy announced on the local network for which `serves` returns true. Blocks for at most
-/// `patience`, unless `serves` itself blocks.
-pub(super) fn proxy(patience: Duration, mut serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
+/// `timeout`, unless `serves` itself blocks.
+pub(super) fn proxy(timeout: Duration, mut serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
     let (clock, daemon) = (Clock::system(), Daemon::new().ok()?);
-    let events = daemon.0.browse(PROXIES).ok()?;
+    let events = daemon.0.browse(PROXY_SERVICE).ok()?;
     let (begun, mut tried) = (clock.now(), Vec::new());
-    while let Some(rest) = patience.checked_sub(clock.now().since(begun)) {
+    while let Some(rest) = timeout.checked_sub(clock.now().since(begun)) {
         let ServiceEvent::ServiceResolved(service) = events.recv_timeout(rest).ok()? else { continue };
         // A link-local address cannot be written in a URL.
         let anywhere = |address: &SocketAddr| !(address.is_ipv6() && is_link_local(address));
@@ -126,11 +126,11 @@ impl Daemon {
     /// Creates a daemon on the site's interfaces, without announcing anything.
     fn new() -> Result<Self, Error> {
         let daemon = Self(ServiceDaemon::new()?);
-        daemon.0.set_ip_check_interval(ADDRESSES_CHECKED_EVERY_SECONDS)?;
+        daemon.0.set_ip_check_interval(ADDRESS_CHECK_SECONDS)?;
         // Later rules override earlier ones. Enable only suitable interfaces, or addresses of one network would be
         // announced on another.
         daemon.0.disable_interface(IfKind::All)?;
-        let suitable = IfPredicate::new(|i| !i.is_loopback() && interfaces::leads_to_the_site(&i.name));
+        let suitable = IfPredicate::new(|i| !i.is_loopback() && interfaces::may_reach_peers(&i.name));
         daemon.0.enable_interface(IfKind::Predicate(suitable))?;
         Ok(daemon)
     }
@@ -143,9 +143,9 @@ impl Daemon {
 
     /// Announces this node with its current addresses, replacing any earlier announcement.
     fn announce(&self, own: &Announcement) -> Result<(), Error> {
-        self.0.register(service(own, NODES, own.listen.port())?)?;
+        self.0.register(service(own, NODE_SERVICE, own.listen.port())?)?;
         match own.client_port {
-            Some(port) => self.0.register(service(own, PROXIES, port)?),
+            Some(port) => self.0.register(service(own, PROXY_SERVICE, port)?),
             None => Ok(()),
         }
     }
@@ -163,15 +163,15 @@ impl Daemon {
         let mut asked_for = HashMap::new();
         let mut announce_at = None;
         // Each `browse` call first replays the daemon's cached results and then reports new ones.
-        while let Ok(events) = self.0.browse(NODES) {
+        while let Ok(events) = self.0.browse(NODE_SERVICE) {
             let mut instances = 0_usize;
-            let mut again = std::pin::pin!(sleep(LOOKED_AGAIN_AFTER));
+            let mut again = std::pin::pin!(sleep(BROWSE_AGAIN_DELAY));
             loop {
                 let event = tokio::select! {
                     event = events.recv_async() => event,
                     () = &mut again => break,
                     Ok(()) = addresses.changed() => {
-                        announce_at = Some(Instant::now() + ANNOUNCED_AGAIN_AFTER);
+                        announce_at = Some(Instant::now() + REANNOUNCE_DELAY);
                         continue;
                     }
                     // Announce again, because mdns-sd 0.21 never announces an address that appears before the previous
@@ -199,8 +199,7 @@ impl Daemon {
                         if !is_whole
                             && asked_for.len() < INSTANCES_MAX
                             && !asked_for.contains_key(&service.host)
-                            && let Ok(addresses) =
-                                self.0.resolve_hostname(&service.host, Some(HOST_ASKED_FOR_MILLISECONDS))
+                            && let Ok(addresses) = self.0.resolve_hostname(&service.host, Some(HOST_QUERY_MILLISECONDS))
                         {
                             // A newly resolved address also arrives as a `ServiceResolved` event.
                             asked_for.insert(service.host.clone(), addresses);
@@ -222,7 +221,7 @@ impl Daemon {
                         // A removal does not mean that the node is down: all services are removed when this machine
                         // loses its link. Browse again soon, because the daemon does not otherwise report an address
                         // that returns while its record is expiring.
-                        let soon = Instant::now() + AFTER_A_GOODBYE;
+                        let soon = Instant::now() + DELAY_AFTER_GOODBYE;
                         if again.deadline() > soon {
                             again.as_mut().reset(soon);
                         }
@@ -238,7 +237,7 @@ impl Daemon {
     async fn leave(self) {
         // The daemon sends goodbye packets for its registered services before it stops.
         if let Ok(ended) = self.0.shutdown() {
-            let _ = timeout(GOODBYE_MAX, ended.recv_async()).await;
+            let _ = timeout(GOODBYE_TIMEOUT, ended.recv_async()).await;
         }
     }
 }
@@ -255,7 +254,7 @@ fn service(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo, Err
     let (id, site) = (own.node.to_string(), own.site.to_string());
     let host = format!("{id}.local.");
     let facts = [("id", id.as_str()), ("v", VERSION), ("site", site.as_str()), ("name", own.name.as_str())];
-    let facts = if kind == NODES { &facts[..] } else { &[] };
+    let facts = if kind == NODE_SERVICE { &facts[..] } else { &[] };
     let (ip, is_all) = (own.listen.ip(), own.listen.ip().is_unspecified());
     let addresses: &[IpAddr] = if is_all { &[] } else { &[ip] };
     let mut service = ServiceInfo::new(kind, &id, &host, addresses, port, facts)?;
@@ -280,7 +279,7 @@ fn candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candidate> {
     {
         return Vec::new();
     }
-    addresses(service).into_iter().map(|address| Candidate { address, peer, how: How::Mdns }).collect()
+    addresses(service).into_iter().map(|address| Candidate { address, peer, method: DiscoveryMethod::Mdns }).collect()
 }
 
 /// Returns the announced node if it belongs to another site.
@@ -288,7 +287,7 @@ fn neighbour(own: &Announcement, service: &ResolvedService) -> Option<Neighbour>
     let fact = |name| service.get_property_val_str(name);
     let (site, own) = (fact("site")?, own.site.to_string());
     let is_site = site.len() == own.len() && site.bytes().all(|b| b.is_ascii_hexdigit());
-    let name = fact("name").map(plain).filter(|name| !name.is_empty());
+    let name = fact("name").map(sanitise_name).filter(|name| !name.is_empty());
     let name = name.or_else(|| addresses(service).first().map(ToString::to_string))?;
     (is_site && site != own && fact("id").and_then(node_id).is_some())
         .then(|| Neighbour { site: site.to_owned(), name: name.chars().take(NAME_MAX).collect() })
@@ -356,7 +355,7 @@ mod tests {
 
     /// Returns a resolved service for an announcement. Each address is given with its interface name and index.
     fn heard(of: Announcement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
-        let mut service = service(&of, NODES, of.listen.port()).unwrap().as_resolved_service();
+        let mut service = service(&of, NODE_SERVICE, of.listen.port()).unwrap().as_resolved_service();
         let scoped =
             |(ip, link, index): &(&str, &str, u32)| ScopedIp::from(&super::super::tests::interface(link, *index, ip));
         service.addresses = addresses.iter().map(scoped).collect();
@@ -365,7 +364,7 @@ mod tests {
 
     fn told(service: &ResolvedService) -> Vec<String> {
         let candidates = candidates(&announcement(SELF, 1), service);
-        assert!(candidates.iter().all(|c| c.peer == Some(OTHER) && c.how == How::Mdns));
+        assert!(candidates.iter().all(|c| c.peer == Some(OTHER) && c.method == DiscoveryMethod::Mdns));
         candidates.iter().map(|candidate| candidate.address.to_string()).collect()
     }
 
@@ -402,7 +401,7 @@ mod tests {
         assert_eq!(told(&heard(announcement(OTHER, 2), &here)), [""; 0], "of another site");
         let port = Announcement { listen: "[::]:0".parse().unwrap(), ..announcement(OTHER, 1) };
         assert_eq!(told(&heard(port, &here)), [""; 0], "without a port");
-        let bare = ServiceInfo::new(NODES, "x", "x.local.", "", 3142, None).unwrap();
+        let bare = ServiceInfo::new(NODE_SERVICE, "x", "x.local.", "", 3142, None).unwrap();
         let mut bare = bare.as_resolved_service();
         bare.addresses = heard(announcement(OTHER, 1), &here).addresses;
         assert_eq!(told(&bare), [""; 0], "without facts");
@@ -419,16 +418,16 @@ mod tests {
     #[test]
     fn nothing_secret_is_announced() {
         let own = announcement(SELF, 1);
-        let nodes = service(&own, NODES, 3142).unwrap();
-        assert_eq!(nodes.get_fullname(), format!("{SELF}.{NODES}"));
+        let nodes = service(&own, NODE_SERVICE, 3142).unwrap();
+        assert_eq!(nodes.get_fullname(), format!("{SELF}.{NODE_SERVICE}"));
         assert_eq!(nodes.get_hostname(), format!("{SELF}.local."));
         let facts: Vec<String> =
             nodes.get_properties().iter().map(|fact| format!("{}={}", fact.key(), fact.val_str())).collect();
         assert_eq!(facts, [format!("id={SELF}"), "v=1".into(), format!("site={}", own.site), "name=srv1".into()]);
-        let proxies = service(&own, PROXIES, 3142).unwrap();
+        let proxies = service(&own, PROXY_SERVICE, 3142).unwrap();
         assert!(proxies.get_properties().is_empty() && proxies.is_addr_auto());
         let one = Announcement { listen: "192.0.2.1:3142".parse().unwrap(), ..own };
-        let one = service(&one, NODES, 3142).unwrap();
+        let one = service(&one, NODE_SERVICE, 3142).unwrap();
         assert_eq!((one.is_addr_auto(), one.get_addresses().len()), (false, 1));
     }
 }

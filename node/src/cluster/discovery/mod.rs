@@ -23,13 +23,13 @@ use tokio::task::JoinHandle;
 use crate::os::tasks;
 
 pub use interfaces::own_addresses;
-use remembered::Met;
+use remembered::MemberAddresses;
 
 /// The capacity of the candidate queue. When it is full, the discovery tasks wait, so no candidate is lost.
 const WAITING_MAX: usize = 256;
 
 /// The interval at which this machine's addresses are checked for changes.
-const ADDRESSES_EVERY: Duration = Duration::from_secs(2);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The details that this node announces. None of them are secret.
 #[derive(Debug, Clone)]
@@ -46,7 +46,7 @@ pub struct Announcement {
 
 /// The discovery methods to use.
 #[derive(Debug, Clone, Default)]
-pub struct Wanted {
+pub struct DiscoveryOptions {
     pub mdns: bool,
     /// The seeds as `HOST:PORT`, as in [`crate::config::Site`].
     pub seeds: Vec<String>,
@@ -60,12 +60,12 @@ pub struct Candidate {
     pub address: SocketAddr,
     /// The node that is reported to be at the address.
     pub peer: Option<NodeId>,
-    pub how: How,
+    pub method: DiscoveryMethod,
 }
 
 /// The discovery method that found an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum How {
+pub enum DiscoveryMethod {
     Mdns,
     Seed,
     Remembered,
@@ -85,7 +85,7 @@ type Neighbours = Arc<Mutex<BTreeMap<String, Neighbour>>>;
 /// The running discovery tasks. Discovery stops when this value or the receiver of the candidates is dropped.
 #[derive(Debug)]
 pub struct Discovery {
-    met: watch::Sender<Met>,
+    met: watch::Sender<MemberAddresses>,
     addresses: watch::Receiver<Vec<SocketAddr>>,
     leaving: watch::Sender<bool>,
     neighbours: Neighbours,
@@ -96,15 +96,15 @@ pub struct Discovery {
 impl Discovery {
     /// Starts discovery, and announces this node if `wanted.mdns` is set. The receiver yields each address of a node
     /// separately and can yield the same address repeatedly. Requires a Tokio runtime.
-    pub fn start(announcement: Announcement, wanted: Wanted) -> (Self, mpsc::Receiver<Candidate>) {
+    pub fn start(announcement: Announcement, wanted: DiscoveryOptions) -> (Self, mpsc::Receiver<Candidate>) {
         let (found, candidates) = mpsc::channel(WAITING_MAX);
-        let (met, told) = watch::channel(Met::default());
+        let (met, receiver) = watch::channel(MemberAddresses::default());
         let (leaving, left) = watch::channel(false);
         let (tell, addresses) = watch::channel(own_addresses(announcement.listen));
         let port = announcement.listen.port();
         let mut tasks: Vec<_> =
             wanted.seeds.into_iter().map(|seed| tasks::spawn("seed", seeds::run(seed, port, found.clone()))).collect();
-        tasks.push(tasks::spawn("remembered", remembered::run(wanted.remembered_file, told, found.clone())));
+        tasks.push(tasks::spawn("remembered", remembered::run(wanted.remembered_file, receiver, found.clone())));
         tasks.push(tasks::spawn("addresses", watch_addresses(announcement.listen, tell)));
         let own = addresses.clone();
         let neighbours = Neighbours::default();
@@ -121,7 +121,7 @@ impl Discovery {
     /// Saves addresses to try after the next start. `good` has those of connected members, and `left` has those of
     /// members that announced their shutdown.
     pub fn remember(&self, good: Vec<SocketAddr>, left: Vec<SocketAddr>) {
-        self.met.send_replace(Met { good, left });
+        self.met.send_replace(MemberAddresses { good, left });
     }
 
     /// Returns a watch on the addresses at which other nodes can reach this node, best first, without link-local ones.
@@ -145,9 +145,9 @@ impl Drop for Discovery {
 }
 
 /// Finds a node on behalf of a client. Returns the first proxy address announced on the local network for which
-/// `serves` returns true. Blocks for at most `patience`, unless `serves` itself blocks.
-pub fn proxy(patience: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
-    mdns::proxy(patience, serves)
+/// `serves` returns true. Blocks for at most `timeout`, unless `serves` itself blocks.
+pub fn proxy(timeout: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
+    mdns::proxy(timeout, serves)
 }
 
 /// Checks that the multicast DNS port is available. Several programs can share the port unless one binds it
@@ -167,11 +167,11 @@ pub fn links() -> Vec<String> {
 
 async fn watch_addresses(listen: SocketAddr, tell: watch::Sender<Vec<SocketAddr>>) {
     loop {
-        tokio::time::sleep(ADDRESSES_EVERY).await;
+        tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
         let now = own_addresses(listen);
-        tell.send_if_modified(|told| {
-            let changed = *told != now;
-            *told = now;
+        tell.send_if_modified(|receiver| {
+            let changed = *receiver != now;
+            *receiver = now;
             changed
         });
     }

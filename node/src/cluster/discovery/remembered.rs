@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use tokio::sync::{mpsc, watch};
 
-use super::{Candidate, How};
+use super::{Candidate, DiscoveryMethod};
 use crate::os::tasks;
 
 /// The suffix for the address of a node that announced its shutdown. Such a node is still dialled, but is not reported
 /// as missing.
-const LEFT: &str = " left";
+const LEFT_SUFFIX: &str = " left";
 
 /// The current and former addresses of members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Met {
+pub(super) struct MemberAddresses {
     /// The addresses of connected members.
     pub(super) good: Vec<SocketAddr>,
     /// The addresses of members that announced their shutdown.
@@ -29,11 +29,11 @@ const MAX: usize = 64;
 const FILE_MAX: u64 = 64 * 1024;
 
 /// Reports the addresses saved by an earlier run, then keeps the file up to date until the sender of `met` is dropped.
-pub(super) async fn run(file: PathBuf, mut met: watch::Receiver<Met>, found: mpsc::Sender<Candidate>) {
+pub(super) async fn run(file: PathBuf, mut met: watch::Receiver<MemberAddresses>, found: mpsc::Sender<Candidate>) {
     let from = file.clone();
     let mut known = tasks::blocking("load peers", move || load(&from)).await.unwrap_or_default();
     for (address, _) in &known {
-        if found.send(Candidate { address: *address, peer: None, how: How::Remembered }).await.is_err() {
+        if found.send(Candidate { address: *address, peer: None, method: DiscoveryMethod::Remembered }).await.is_err() {
             return;
         }
     }
@@ -51,18 +51,18 @@ pub(super) async fn run(file: PathBuf, mut met: watch::Receiver<Met>, found: mps
 }
 
 /// An address, and whether its node announced its shutdown.
-type Known = (SocketAddr, bool);
+type SavedAddress = (SocketAddr, bool);
 
 /// Puts the currently good addresses before the older ones, and drops the oldest beyond `MAX`. The order is left
 /// unchanged if no address is new.
-fn merge(Met { good, left }: &Met, known: &[Known]) -> Vec<Known> {
+fn merge(MemberAddresses { good, left }: &MemberAddresses, known: &[SavedAddress]) -> Vec<SavedAddress> {
     let good = &good[..good.len().min(MAX)];
     let has_left = |address: &SocketAddr, before: bool| !good.contains(address) && (before || left.contains(address));
     let before = known.iter().map(|(address, before)| (*address, has_left(address, *before)));
     if good.iter().all(|address| known.iter().any(|(known, _)| known == address)) {
         return before.collect();
     }
-    let mut merged: Vec<Known> = Vec::new();
+    let mut merged: Vec<SavedAddress> = Vec::new();
     for (address, has_left) in good.iter().map(|address| (*address, false)).chain(before) {
         if merged.len() < MAX && !merged.iter().any(|(known, _)| *known == address) {
             merged.push((address, has_left));
@@ -72,18 +72,19 @@ fn merge(Met { good, left }: &Met, known: &[Known]) -> Vec<Known> {
 }
 
 /// Reads the saved addresses. A missing file yields none, and invalid lines are skipped.
-fn load(file: &Path) -> Vec<Known> {
+fn load(file: &Path) -> Vec<SavedAddress> {
     let mut text = Vec::new();
     if let Ok(file) = std::fs::File::open(file) {
         let _ = file.take(FILE_MAX).read_to_end(&mut text);
     }
-    let address = |line: &str| Some((line.strip_suffix(LEFT).unwrap_or(line).parse().ok()?, line.ends_with(LEFT)));
+    let address =
+        |line: &str| Some((line.strip_suffix(LEFT_SUFFIX).unwrap_or(line).parse().ok()?, line.ends_with(LEFT_SUFFIX)));
     String::from_utf8_lossy(&text).lines().filter_map(address).take(MAX).collect()
 }
 
 /// Replaces the file atomically.
-fn save(file: &Path, addresses: &[Known]) -> io::Result<()> {
-    let line = |(address, has_left): &Known| format!("{address}{}\n", if *has_left { LEFT } else { "" });
+fn save(file: &Path, addresses: &[SavedAddress]) -> io::Result<()> {
+    let line = |(address, has_left): &SavedAddress| format!("{address}{}\n", if *has_left { LEFT_SUFFIX } else { "" });
     let text: String = addresses.iter().map(line).collect();
     let new = file.with_extension("new");
     let mut writing = std::fs::File::create(&new)?;
@@ -100,13 +101,15 @@ mod tests {
         range.map(|port| SocketAddr::from(([192, 0, 2, 1], port))).collect()
     }
 
-    fn known(range: std::ops::Range<u16>) -> Vec<Known> {
+    fn known(range: std::ops::Range<u16>) -> Vec<SavedAddress> {
         addresses(range).into_iter().map(|address| (address, false)).collect()
     }
 
     #[test]
     fn newest_addresses_come_first_and_the_oldest_are_dropped() {
-        let merge = |good: &[SocketAddr], known: &[Known]| merge(&Met { good: good.into(), left: vec![] }, known);
+        let merge = |good: &[SocketAddr], known: &[SavedAddress]| {
+            merge(&MemberAddresses { good: good.into(), left: vec![] }, known)
+        };
         assert_eq!(merge(&addresses(3..5), &known(1..4)), [&known(3..5)[..], &known(1..3)].concat());
         assert_eq!(merge(&addresses(2..4), &known(1..9)), known(1..9), "nothing new");
         let full = merge(&addresses(100..101), &known(1..65));
@@ -117,13 +120,13 @@ mod tests {
     #[test]
     fn departed_node_stays_marked_until_it_returns() {
         let [here, left] = [addresses(1..2), addresses(2..3)];
-        let met = |good: &[SocketAddr], left: &[SocketAddr]| Met { good: good.into(), left: left.into() };
+        let met = |good: &[SocketAddr], left: &[SocketAddr]| MemberAddresses { good: good.into(), left: left.into() };
         let mut now = merge(&met(&here, &left), &known(1..3));
         assert_eq!(now, [(here[0], false), (left[0], true)]);
         now = merge(&met(&[], &[]), &now);
         assert_eq!(now, [(here[0], false), (left[0], true)], "also after a restart");
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("peers");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("peers");
         save(&file, &now).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "192.0.2.1:1\n192.0.2.1:2 left\n");
         assert_eq!(load(&file), now);
@@ -132,29 +135,32 @@ mod tests {
 
     #[tokio::test]
     async fn saved_addresses_are_reported_after_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("peers");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("peers");
         let scoped: SocketAddr = "[fe80::1%3]:3142".parse().unwrap();
         let good = [&addresses(1..3)[..], &[scoped]].concat();
-        let (tell, told) = watch::channel(Met::default());
+        let (sender, receiver) = watch::channel(MemberAddresses::default());
         let (found, _heard) = mpsc::channel(1);
-        tell.send_replace(Met { good: good.clone(), left: vec![] });
-        let kept = tasks::spawn("remembered", run(file.clone(), told, found));
+        sender.send_replace(MemberAddresses { good: good.clone(), left: vec![] });
+        let kept = tasks::spawn("remembered", run(file.clone(), receiver, found));
         // The task saves the latest addresses before it ends.
-        drop(tell);
+        drop(sender);
         kept.await.unwrap();
-        let (_tell, told) = watch::channel(Met::default());
+        let (_sender, receiver) = watch::channel(MemberAddresses::default());
         let (found, mut heard) = mpsc::channel(8);
-        let _running = tasks::spawn("remembered", run(file.clone(), told, found));
+        let _running = tasks::spawn("remembered", run(file.clone(), receiver, found));
         for address in good {
-            assert_eq!(heard.recv().await, Some(Candidate { address, peer: None, how: How::Remembered }));
+            assert_eq!(
+                heard.recv().await,
+                Some(Candidate { address, peer: None, method: DiscoveryMethod::Remembered })
+            );
         }
     }
 
     #[test]
     fn missing_file_and_invalid_lines_are_tolerated() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("peers");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("peers");
         assert_eq!(load(&file), []);
         std::fs::write(&file, b"192.0.2.1:1\n\xff\nexample.org:2\n[2001:db8::1]:2\n192.0.2.1\n\n").unwrap();
         assert_eq!(load(&file), ["192.0.2.1:1", "[2001:db8::1]:2"].map(|address| (address.parse().unwrap(), false)));

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use super::{Candidate, How};
+use super::{Candidate, DiscoveryMethod};
 use crate::config::units;
 use crate::os::net;
 
 /// The interval at which a seed is resolved and reported again, because its address can change and a failed node can
 /// return.
-const RESOLVED_EVERY: Duration = Duration::from_secs(30);
-const RESOLVING_MAX: Duration = Duration::from_secs(10);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of addresses used for one host name.
 const ADDRESSES_MAX: usize = 16;
 
@@ -26,25 +26,25 @@ pub(super) async fn run(seed: String, own_port: u16, found: mpsc::Sender<Candida
     };
     let mut resolves = true;
     loop {
-        let looked_up = tokio::time::timeout(RESOLVING_MAX, tokio::net::lookup_host((host.as_str(), port))).await;
+        let looked_up = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host.as_str(), port))).await;
         let addresses: Vec<SocketAddr> = match looked_up {
             Ok(Ok(addresses)) => addresses.take(ADDRESSES_MAX).collect(),
             Ok(Err(_)) | Err(_) => Vec::new(),
         };
         if addresses.is_empty() && resolves {
-            tracing::warn!(seed, "cannot resolve the host name of a seed; retrying every {RESOLVED_EVERY:?}");
+            tracing::warn!(seed, "cannot resolve the host name of a seed; retrying every {RESOLVE_INTERVAL:?}");
         }
         resolves = !addresses.is_empty();
         for address in addresses {
             // Skip this node's own address, because all nodes of a site can share one seed list.
             let is_own = address.port() == own_port && net::is_local(address.ip());
-            let candidate = Candidate { address, peer: None, how: How::Seed };
+            let candidate = Candidate { address, peer: None, method: DiscoveryMethod::Seed };
             if !is_own && found.send(candidate).await.is_err() {
                 return;
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(RESOLVED_EVERY) => {}
+            () = tokio::time::sleep(RESOLVE_INTERVAL) => {}
             () = found.closed() => return,
         }
     }
@@ -62,7 +62,10 @@ mod tests {
         let task = tasks::spawn("seed", run("[2001:db8::2]:4000".into(), 3142, found));
         for after in [0, 30, 60] {
             let candidate = heard.recv().await.unwrap();
-            assert_eq!((candidate.address, candidate.how), ("[2001:db8::2]:4000".parse().unwrap(), How::Seed));
+            assert_eq!(
+                (candidate.address, candidate.method),
+                ("[2001:db8::2]:4000".parse().unwrap(), DiscoveryMethod::Seed)
+            );
             assert_eq!(start.elapsed().as_secs(), after);
         }
         drop(heard);

@@ -11,11 +11,11 @@ use quinn::Endpoint;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
-use super::complaints::Complaint;
+use super::warnings::PeerWarning;
 use super::{Host, Load, Site, State, reports};
 use crate::cluster::discovery::Candidate;
 use crate::cluster::endpoint::canonical;
-use crate::cluster::links::{self, Event, Link, Newcomer, Request};
+use crate::cluster::links::{self, Event, Link, NewConnection, Request};
 use crate::os::tasks;
 
 /// The maximum number of concurrent incoming handshakes. Further peers are refused and retry later.
@@ -25,24 +25,24 @@ pub(super) const HANDSHAKES_MAX: usize = 64;
 const HANDSHAKES_TRUSTED: usize = 16;
 
 /// Timeout for the TCP probe of an address that does not respond over UDP.
-const TCP_PATIENCE: Duration = Duration::from_secs(2);
+const TCP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of members whose last address is remembered.
-const MET_MAX: usize = 1024;
+const KNOWN_ADDRESSES_MAX: usize = 1024;
 
 /// The interval at which the node reports its load to the state machine.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Site {
     pub(super) async fn dial(&self, address: SocketAddr) {
         let Some(endpoint) = &self.0.endpoint else { return self.0.feed(Input::DialFailed(address)) };
         match links::dial(endpoint, address).await {
-            Ok(newcomer) => self.talk(newcomer, address, true).await,
+            Ok(connected_peer) => self.run_connection(connected_peer, address, true).await,
             Err(error) => {
                 tracing::debug!(%address, "no node found at this address: {error:#}");
                 self.0.feed(Input::DialFailed(address));
-                if links::is_of_another_site(&error) {
-                    self.0.complain(Complaint::OtherSite, || {
+                if links::is_site_mismatch(&error) {
+                    self.0.warn_rate_limited(PeerWarning::OtherSite, || {
                         tracing::warn!(
                             "{address} belongs to another site, because its token differs from this node's. To \
                          join that site, run `imirror site show` on that node"
@@ -50,17 +50,17 @@ impl Site {
                     });
                 }
                 if error.is::<tokio::time::error::Elapsed>() && self.is_alone() {
-                    self.look_for_a_firewall(address).await;
+                    self.warn_if_firewalled(address).await;
                 }
             }
         }
     }
 
     /// Logs a firewall warning if `address`, which did not respond over UDP, accepts TCP connections.
-    async fn look_for_a_firewall(&self, address: SocketAddr) {
-        let connecting = tokio::time::timeout(TCP_PATIENCE, tokio::net::TcpStream::connect(address));
+    async fn warn_if_firewalled(&self, address: SocketAddr) {
+        let connecting = tokio::time::timeout(TCP_TIMEOUT, tokio::net::TcpStream::connect(address));
         if matches!(connecting.await, Ok(Ok(_))) {
-            self.0.complain(Complaint::NoUdp(address), || {
+            self.0.warn_rate_limited(PeerWarning::NoUdp(address), || {
                 tracing::warn!(
                     "{address} responds over TCP but not over UDP, which nodes use to communicate, so this node is \
                  running without peers. Check whether a firewall drops UDP on port {}",
@@ -84,19 +84,19 @@ impl Site {
             let site = self.clone();
             tasks::spawn("peer", async move {
                 let address = canonical(incoming.remote_address());
-                match links::welcome(incoming).await {
-                    Ok(newcomer) => {
+                match links::accept(incoming).await {
+                    Ok(connected_peer) => {
                         drop(place);
-                        site.talk(newcomer, address, false).await;
+                        site.run_connection(connected_peer, address, false).await;
                     }
                     Err(error) => {
                         drop(place);
                         site.0.counters.handshakes_refused.fetch_add(1, Ordering::Relaxed);
-                        if !links::is_of_another_site(&error) {
+                        if !links::is_site_mismatch(&error) {
                             // The peer went away or the network is unreliable. This does not indicate a wrong token.
                             return tracing::debug!(%address, "a peer connection failed: {error:#}");
                         }
-                        site.0.complain(Complaint::Stranger, || {
+                        site.0.warn_rate_limited(PeerWarning::UnknownPeer, || {
                             tracing::warn!(
                                 "{address} was rejected because it does not have this site's token. To add it to \
                              this site, run `imirror site show` on this node. For the next hour, similar \
@@ -110,12 +110,12 @@ impl Site {
     }
 
     /// Registers a connection and runs it until it closes.
-    async fn talk(&self, newcomer: Newcomer, address: SocketAddr, dialled: bool) {
-        let peer = newcomer.peer;
-        self.0.noise.met(canonical(address));
+    async fn run_connection(&self, connected_peer: NewConnection, address: SocketAddr, dialled: bool) {
+        let peer = connected_peer.peer;
+        self.0.packet_filter.allow(canonical(address));
         let id = ConnectionId(self.0.connections.fetch_add(1, Ordering::Relaxed));
         let site = self.clone();
-        let (link, work) = newcomer.link(id, move |event| site.heard(peer, event));
+        let (link, work) = connected_peer.link(id, move |event| site.handle_event(peer, event));
         self.0.state().links.entry(peer).or_default().push(link);
         self.0.feed(Input::Connected { peer, connection: id, address: Some(address), dialled });
         work.await;
@@ -125,7 +125,7 @@ impl Site {
         }
     }
 
-    fn heard(&self, peer: NodeId, event: Event) {
+    fn handle_event(&self, peer: NodeId, event: Event) {
         match event {
             Event::Frame(bytes) => {
                 self.0.counters.frames_received.fetch_add(1, Ordering::Relaxed);
@@ -137,7 +137,7 @@ impl Site {
                 tasks::spawn("peer request", async move {
                     match stream.request().await {
                         Some(Request::Object) => host.serve(peer, stream).await,
-                        Some(Request::Report) => reports::answer(stream, host.as_ref()).await,
+                        Some(Request::Report) => reports::respond(stream, host.as_ref()).await,
                         None => {}
                     }
                 });
@@ -146,28 +146,28 @@ impl Site {
     }
 
     /// Reports this node's load, its address changes and discovered addresses to the state machine while the node runs.
-    pub(super) async fn look_around(
+    pub(super) async fn poll_environment(
         self,
         host: Arc<dyn Host>,
         mut addresses: watch::Receiver<Vec<SocketAddr>>,
         mut candidates: mpsc::Receiver<Candidate>,
     ) {
-        let mut ticks = tokio::time::interval(LOOK_EVERY);
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut known = addresses.borrow_and_update().clone();
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let Load { load, room, bytes } = host.load();
-                    self.0.feed(Input::Load { load, room, bytes });
+                    let Load { load, free_space, bytes } = host.load();
+                    self.0.feed(Input::Load { load, free_space, bytes });
                     let users = self.0.state().cluster.uplink_users();
                     self.0.feed(Input::UsesUplink(host.share_uplink(users)));
-                    self.remember();
+                    self.save_addresses();
                 }
                 Ok(()) = addresses.changed() => {
                     let addresses = addresses.borrow_and_update().clone();
                     tracing::info!(?addresses, "the address at which peers reach this node has changed");
-                    self.give_up_links(known.iter().filter(|address| !addresses.contains(address)));
+                    self.close_stale_links(known.iter().filter(|address| !addresses.contains(address)));
                     known.clone_from(&addresses);
                     self.0.feed(Input::Addresses(addresses));
                 }
@@ -180,21 +180,21 @@ impl Site {
     }
 
     /// Closes the connections that use a local address which no longer exists, instead of waiting for them to time out.
-    fn give_up_links<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
+    fn close_stale_links<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
         let gone: Vec<IpAddr> = gone.map(SocketAddr::ip).collect();
         let is_gone = |link: &Link| link.local_ip().is_some_and(|ip| gone.contains(&ip));
         let links: Vec<Link> = self.0.state().links.values().flatten().filter(|link| is_gone(link)).cloned().collect();
-        links.iter().for_each(Link::give_up);
+        links.iter().for_each(Link::abandon);
     }
 
     /// Saves the peers' current addresses, which are tried first after the next start.
-    fn remember(&self) {
+    fn save_addresses(&self) {
         let members = self.0.state().cluster.status().members;
         let good: BTreeMap<NodeId, SocketAddr> = (members.iter().filter(|member| member.connected))
             .filter_map(|member| Some((member.node, member.address?)))
             .collect();
         let mut met = self.0.met.lock();
-        if met.len() >= MET_MAX {
+        if met.len() >= KNOWN_ADDRESSES_MAX {
             met.clear();
         }
         met.extend(&good);

@@ -43,7 +43,7 @@ impl Tally {
 impl Site {
     /// Counts a client request. This is cheap, and is a single atomic increment if the tally is already waiting to be
     /// reported.
-    pub fn requested(&self, tally: &Arc<Tally>) {
+    pub fn count_request(&self, tally: &Arc<Tally>) {
         if tally.times.fetch_add(1, Ordering::Relaxed) > 0 {
             return;
         }
@@ -75,14 +75,14 @@ impl Site {
         found.map(|popular| popular.demand)
     }
 
-    /// Returns this node's request counts by package name, to be restored after a restart with [`Self::recall_names`].
-    pub fn own_names(&self) -> Vec<(String, u32)> {
+    /// Returns this node's request counts by package name, to be restored after a restart with [`Self::restore_names`].
+    pub fn local_name_counts(&self) -> Vec<(String, u32)> {
         self.count_requests();
-        self.0.state().cluster.own_names(NAMES_KEPT_MAX)
+        self.0.state().cluster.local_name_counts(NAMES_KEPT_MAX)
     }
 
     /// Restores the request counts of an earlier run.
-    pub fn recall_names(&self, names: Vec<(String, u32)>) {
+    pub fn restore_names(&self, names: Vec<(String, u32)>) {
         for (name, amount) in names.into_iter().take(NAMES_KEPT_MAX) {
             self.0.feed(Input::RequestedName { name, amount });
         }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use imirror_protocol::{Input, Key, NodeId, Output, Why};
+use imirror_protocol::{Input, Key, NodeId, Output, PeerFault};
 use tokio::sync::mpsc;
 
-use super::complaints::Complaint;
-use super::{Forgotten, Host, Inner, Order, Site, State};
+use super::warnings::PeerWarning;
+use super::{Host, Inner, PurgeOrder, PurgeResult, Site, State};
 use crate::content::KeyHash;
 use crate::os::tasks;
 
@@ -17,14 +17,14 @@ use crate::os::tasks;
 const LEFT_MAX: usize = 1024;
 
 /// Slow work that runs in its own task. The state machine limits how much of it runs concurrently.
-pub(super) enum Errand {
+pub(super) enum BackgroundJob {
     Dial(SocketAddr),
     Copy { key: Key, from: NodeId },
-    Forget { id: u64, order: Order },
+    Purge { id: u64, order: PurgeOrder },
 }
 
 impl Site {
-    pub(super) async fn drive(self, mut errands: mpsc::UnboundedReceiver<Errand>, host: Arc<dyn Host>) {
+    pub(super) async fn drive(self, mut jobs: mpsc::UnboundedReceiver<BackgroundJob>, host: Arc<dyn Host>) {
         loop {
             let deadline = {
                 let mut state = self.0.state();
@@ -33,8 +33,8 @@ impl Site {
             };
             let Some(deadline) = deadline else { return };
             tokio::select! {
-                errand = errands.recv() => if let Some(errand) = errand {
-                    self.run(errand, host.as_ref());
+                job = jobs.recv() => if let Some(job) = job {
+                    self.run(job, host.as_ref());
                 },
                 () = tokio::time::sleep_until(self.0.origin + Duration::from_micros(deadline.as_micros())) => {
                     self.count_requests();
@@ -45,22 +45,22 @@ impl Site {
         }
     }
 
-    fn run(&self, errand: Errand, host: &dyn Host) {
+    fn run(&self, job: BackgroundJob, host: &dyn Host) {
         let site = self.clone();
-        match errand {
-            Errand::Dial(address) => drop(tasks::spawn("dial", async move { site.dial(address).await })),
-            Errand::Copy { key, from } => {
+        match job {
+            BackgroundJob::Dial(address) => drop(tasks::spawn("dial", async move { site.dial(address).await })),
+            BackgroundJob::Copy { key, from } => {
                 let copied = host.copy(KeyHash(key.0), from);
                 tasks::spawn("copy", async move {
                     let done = copied.await;
                     site.0.feed(Input::Copied { key, done });
                 });
             }
-            Errand::Forget { id, order } => {
-                let forgotten = host.forget(order);
+            BackgroundJob::Purge { id, order } => {
+                let forgotten = host.purge(order);
                 tasks::spawn("forget", async move {
                     let objects = forgotten.await;
-                    site.0.feed(Input::Forgot { id, objects });
+                    site.0.feed(Input::Purged { id, objects });
                 });
             }
         }
@@ -73,7 +73,7 @@ impl Inner {
         let mut state = self.state();
         state.cluster.handle(self.now(), input);
         while let Some(output) = state.cluster.poll_output() {
-            self.carry_out(&mut state, output);
+            self.execute(&mut state, output);
         }
         let deadline = state.cluster.poll_deadline();
         // Also wake the driver if there is no deadline, so that it exits after the node has left the site.
@@ -83,7 +83,7 @@ impl Inner {
         }
     }
 
-    fn carry_out(&self, state: &mut State, output: Output) {
+    fn execute(&self, state: &mut State, output: Output) {
         match output {
             Output::Send { to, frame, lane } => {
                 if let Some(link) = state.links.get(&to).and_then(|links| links.last()) {
@@ -91,32 +91,32 @@ impl Inner {
                     link.send(frame, lane);
                 }
             }
-            Output::Dial(address) => drop(self.errands.send(Errand::Dial(address))),
-            Output::Copy { key, from } => drop(self.errands.send(Errand::Copy { key, from })),
-            Output::Forget { id, what, cause, age } => {
-                drop(self.errands.send(Errand::Forget { id, order: Order { what, cause, age } }));
+            Output::Dial(address) => drop(self.jobs.send(BackgroundJob::Dial(address))),
+            Output::Copy { key, from } => drop(self.jobs.send(BackgroundJob::Copy { key, from })),
+            Output::Purge { id, target: what, cause, age } => {
+                drop(self.jobs.send(BackgroundJob::Purge { id, order: PurgeOrder { target: what, cause, age } }));
             }
-            Output::Forgotten { id, objects, nodes, silent } => {
+            Output::PurgeFinished { id, objects, nodes, silent } => {
                 if let Some(order) = state.orders.remove(&id) {
-                    let _ = order.send(Forgotten { objects, nodes, silent });
+                    let _ = order.send(PurgeResult { objects, nodes, silent });
                 }
             }
             Output::Disconnect { peer, connection, why } => {
                 let link = state.unlink(peer, connection);
-                if let Some(link) = link.filter(|_| why != Why::Spare) {
+                if let Some(link) = link.filter(|_| why != PeerFault::Spare) {
                     link.close(why);
                 }
             }
             Output::Granted { key, shared } => {
                 tracing::debug!(?key, shared, "download lease granted");
-                state.answer_claims(key, None);
+                state.resolve_lease_requests(key, None);
             }
             Output::Follow { key, peer } => {
                 tracing::debug!(?key, %peer, "reading the download from a peer");
-                state.answer_claims(key, Some(peer));
+                state.resolve_lease_requests(key, Some(peer));
             }
-            Output::AskUpstream(key) => state.answer_confirmations(key, None),
-            Output::Fresh { key, version, age, by } => state.answer_confirmations(key, Some((version, age, by))),
+            Output::Revalidate(key) => state.resolve_freshness_queries(key, None),
+            Output::Fresh { key, version, age, by } => state.resolve_freshness_queries(key, Some((version, age, by))),
             Output::HandedOver { key, to } => {
                 if let Some(offer) = state.offers.remove(&key) {
                     let _ = offer.send(to);
@@ -138,7 +138,7 @@ impl Inner {
                 state.left.insert(peer);
             }
             Output::Rejoined(_) => tracing::info!("this node has rejoined after its peers marked it as down"),
-            Output::DuplicateIdentity => self.complain(Complaint::Duplicate, || {
+            Output::DuplicateIdentity => self.warn_rate_limited(PeerWarning::Duplicate, || {
                 tracing::error!(
                     "another node has the same identity as this node. On one of the two, stop imirror, remove \
                  node.key from the state directory, and start imirror again"
@@ -146,8 +146,8 @@ impl Inner {
             }),
             Output::Misbehaved { peer, why } => {
                 self.counters.misbehaved.fetch_add(1, Ordering::Relaxed);
-                self.complain(
-                    Complaint::Peer(peer, why),
+                self.warn_rate_limited(
+                    PeerWarning::Peer(peer, why),
                     || tracing::warn!(node = %peer, "a peer violated the protocol: {why}"),
                 );
             }

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use imirror_protocol::NodeId;
 
-use super::Order;
+use super::PurgeOrder;
 use crate::cluster::links::PeerStream;
 use crate::content::KeyHash;
 
@@ -14,20 +14,21 @@ pub trait Host: Send + Sync + 'static {
     /// Copies an object from a peer into the cache. Returns whether the object is now cached.
     fn copy(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool>;
     /// Applies a purge from another node. Returns the number of removed objects.
-    fn forget(&self, order: Order) -> BoxFuture<'static, u64>;
+    fn purge(&self, order: PurgeOrder) -> BoxFuture<'static, u64>;
     /// Returns this node's current load and cache usage.
     fn load(&self) -> Load;
     /// Sets this node's share of the upstream bandwidth limit, given the number of `nodes` that share it, including
     /// this one. Returns whether this node is downloading, or false if there is no limit.
     fn share_uplink(&self, nodes: usize) -> bool;
-    /// Returns the report that a peer requested with [`super::Site::ask_report`], or `None` if the query is invalid.
-    fn report(&self, question: String) -> BoxFuture<'static, Option<String>>;
+    /// Returns the report that a peer requested with [`super::Site::request_report`], or `None` if the query is
+    /// invalid.
+    fn report(&self, query: String) -> BoxFuture<'static, Option<String>>;
 }
 
 /// See [`imirror_protocol::Input::Load`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Load {
     pub load: u8,
-    pub room: u8,
+    pub free_space: u8,
     pub bytes: u64,
 }

@@ -12,47 +12,47 @@ use super::{Host, Site};
 use crate::cluster::links::{PeerStream, Request};
 
 /// The maximum size of a query, in bytes. Earlier versions read only 64 bytes.
-const QUESTION_MAX: u64 = 1024 * 1024;
+const QUERY_MAX: u64 = 1024 * 1024;
 
 /// The maximum size of a response, in bytes. A longer response is discarded.
-const ANSWER_MAX: u64 = 1024 * 1024;
+const RESPONSE_MAX: u64 = 1024 * 1024;
 
 /// Timeout for reading a peer's query, and for writing the response.
-const STALL: Duration = Duration::from_secs(2);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Site {
-    /// Requests a report from `peer`. Returns `None` if the peer does not respond within `patience` or does not support
-    /// the query.
-    pub async fn ask_report(&self, peer: NodeId, question: &str, patience: Duration) -> Option<Vec<u8>> {
+    /// Requests a report from `peer`. Returns `None` if the peer does not respond within `time_limit` or does not
+    /// support the query.
+    pub async fn request_report(&self, peer: NodeId, query: &str, time_limit: Duration) -> Option<Vec<u8>> {
         let asked = async {
             let mut stream = self.open_stream(peer, Request::Report).await?;
-            stream.write_all(question.as_bytes()).await?;
+            stream.write_all(query.as_bytes()).await?;
             stream.shutdown().await?;
-            let mut answer = Vec::new();
-            stream.take(ANSWER_MAX + 1).read_to_end(&mut answer).await?;
-            io::Result::Ok(answer)
+            let mut response = Vec::new();
+            stream.take(RESPONSE_MAX + 1).read_to_end(&mut response).await?;
+            io::Result::Ok(response)
         };
-        let answer = timeout(patience, asked).await.ok()?.ok()?;
-        (!answer.is_empty() && answer.len() as u64 <= ANSWER_MAX).then_some(answer)
+        let response = timeout(time_limit, asked).await.ok()?.ok()?;
+        (!response.is_empty() && response.len() as u64 <= RESPONSE_MAX).then_some(response)
     }
 }
 
 /// Responds to one report query from a peer. The response is empty if the host does not recognise the query.
-pub(super) async fn answer(mut stream: PeerStream, host: &dyn Host) {
-    let mut question = Vec::new();
-    let mut asked = (&mut stream).take(QUESTION_MAX);
-    if !matches!(timeout(STALL, asked.read_to_end(&mut question)).await, Ok(Ok(_))) {
+pub(super) async fn respond(mut stream: PeerStream, host: &dyn Host) {
+    let mut query = Vec::new();
+    let mut reading = (&mut stream).take(QUERY_MAX);
+    if !matches!(timeout(STALL_TIMEOUT, reading.read_to_end(&mut query)).await, Ok(Ok(_))) {
         return;
     }
-    let text = match String::from_utf8(question) {
-        Ok(question) => host.report(question).await,
+    let text = match String::from_utf8(query) {
+        Ok(query) => host.report(query).await,
         Err(_) => None,
     };
-    let told = async {
+    let writing = async {
         stream.write_all(text.unwrap_or_default().as_bytes()).await?;
         stream.shutdown().await
     };
-    if matches!(timeout(STALL, told).await, Ok(Ok(()))) {
+    if matches!(timeout(STALL_TIMEOUT, writing).await, Ok(Ok(()))) {
         stream.sent().await;
     }
 }

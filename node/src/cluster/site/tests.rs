@@ -9,9 +9,9 @@ use std::sync::atomic::AtomicUsize;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use imirror_protocol::Why;
+use imirror_protocol::PeerFault;
 use imirror_protocol::message::{Head, Hello, Message, VERSION};
-use imirror_protocol::wire::{Few, GrownFew, Later};
+use imirror_protocol::wire::{Appended, BoundedVec, ExtendedVec};
 use quinn::{Connection, ConnectionError, ReadToEndError, RecvStream, SendStream};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -21,22 +21,22 @@ use super::*;
 use crate::cluster::identity::SERVER_NAME;
 
 /// Timeout for any expected event.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 const CONTROL: u8 = 1;
 const REQUEST: u8 = 2;
 
-/// A host that responds to every request with [`ANSWER`], always reports that it is downloading, and records how many
+/// A host that responds to every request with [`RESPONSE`], always reports that it is downloading, and records how many
 /// nodes share the uplink.
 #[derive(Default)]
 struct Answering(Arc<AtomicUsize>);
 
-const ANSWER: &[u8] = b"here";
+const RESPONSE: &[u8] = b"here";
 
 impl Host for Answering {
     fn serve(&self, _: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let _ = stream.write_all(ANSWER).await;
+            let _ = stream.write_all(RESPONSE).await;
             let _ = stream.shutdown().await;
         })
     }
@@ -45,7 +45,7 @@ impl Host for Answering {
         Box::pin(async { false })
     }
 
-    fn forget(&self, _: Order) -> BoxFuture<'static, u64> {
+    fn purge(&self, _: PurgeOrder) -> BoxFuture<'static, u64> {
         Box::pin(async { 0 })
     }
 
@@ -58,8 +58,8 @@ impl Host for Answering {
         true
     }
 
-    fn report(&self, question: String) -> BoxFuture<'static, Option<String>> {
-        Box::pin(async move { (question == "how are you").then(|| "well".into()) })
+    fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {
+        Box::pin(async move { (query == "how are you").then(|| "well".into()) })
     }
 }
 
@@ -67,28 +67,28 @@ struct Node {
     site: Site,
     address: SocketAddr,
     sharers: Arc<AtomicUsize>,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Node {
     /// Starts a node that finds peers only through `seeds`.
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let address = free_address();
         let profile = Profile { name: "lab".into(), listen: address, copies_max: 0 };
-        let site = Site::open(&identity(folder.path(), token), profile, &Clock::system());
+        let site = Site::open(&identity(dir.path(), token), profile, &Clock::system());
         assert!(site.0.endpoint.is_some());
         let seeds = seeds.iter().map(SocketAddr::to_string).collect();
-        let remembered_file = folder.path().join("peers");
+        let remembered_file = dir.path().join("peers");
         let host = Answering::default();
         let sharers = host.0.clone();
-        site.start(Arc::new(host), Wanted { mdns: false, seeds, remembered_file });
-        Self { site, address, sharers, _folder: folder }
+        site.start(Arc::new(host), DiscoveryOptions { mdns: false, seeds, remembered_file });
+        Self { site, address, sharers, _dir: dir }
     }
 
     /// Returns the logged complaints with their times.
-    fn complaints(&self) -> BTreeMap<Complaint, tokio::time::Instant> {
-        self.site.0.complaints.lock().clone()
+    fn warnings(&self) -> BTreeMap<PeerWarning, tokio::time::Instant> {
+        self.site.0.warnings.lock().clone()
     }
 
     fn knows(&self, other: &Self) -> bool {
@@ -99,8 +99,8 @@ impl Node {
     /// Returns whether a request from this node to `other` gets the expected response.
     async fn is_answered_by(&self, other: &Self) -> bool {
         let Ok(mut stream) = self.site.stream(other.site.own()).await else { return false };
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.is_ok() && answer == ANSWER
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.is_ok() && response == RESPONSE
     }
 }
 
@@ -112,30 +112,30 @@ struct ByHand {
     /// The node's control stream, which is kept open but never read.
     _theirs: RecvStream,
     _endpoint: Endpoint,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl ByHand {
     /// Connects to `node` and completes the handshake.
     async fn connect(token: &Token, node: &Node) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let identity = identity(folder.path(), token);
+        let dir = tempfile::tempdir().unwrap();
+        let identity = identity(dir.path(), token);
         let endpoint = endpoint::open(&identity, free_address(), &Arc::default()).unwrap();
         let connection = endpoint.connect(node.address, SERVER_NAME).unwrap().await.unwrap();
         let mut control = connection.open_uni().await.unwrap();
         control.write_all(&[CONTROL]).await.unwrap();
         let mut theirs = connection.accept_uni().await.unwrap();
         assert_eq!(theirs.read_u8().await.unwrap(), CONTROL);
-        Self { node: identity.node, connection, control, _theirs: theirs, _endpoint: endpoint, _folder: folder }
+        Self { node: identity.node, connection, control, _theirs: theirs, _endpoint: endpoint, _dir: dir }
     }
 
     /// Writes `bytes` to the control stream.
-    async fn say(&mut self, bytes: &[u8]) {
+    async fn send_message(&mut self, bytes: &[u8]) {
         self.control.write_all(bytes).await.unwrap();
     }
 
     /// Waits until the node closes the connection, and returns the reason that it gave.
-    async fn thrown_out(&self) -> String {
+    async fn is_disconnected(&self) -> String {
         match within(self.connection.closed()).await {
             ConnectionError::ApplicationClosed(close) => String::from_utf8_lossy(&close.reason).into_owned(),
             other => panic!("{other}"),
@@ -147,7 +147,7 @@ impl ByHand {
         let (mut send, mut receive) = within(self.connection.open_bi()).await.unwrap();
         send.write_all(&[REQUEST]).await.unwrap();
         send.finish().unwrap();
-        within(receive.read_to_end(100)).await.unwrap() == ANSWER
+        within(receive.read_to_end(100)).await.unwrap() == RESPONSE
     }
 }
 
@@ -155,8 +155,8 @@ fn token(number: u8) -> Token {
     Token::from_entropy([number; 20])
 }
 
-fn identity(folder: &Path, token: &Token) -> Identity {
-    Identity::load(folder, token).unwrap()
+fn identity(dir: &Path, token: &Token) -> Identity {
+    Identity::load(dir, token).unwrap()
 }
 
 /// Returns a random loopback address, so that tests do not collide.
@@ -166,7 +166,7 @@ fn free_address() -> SocketAddr {
 }
 
 async fn within<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.expect("it takes for ever")
+    tokio::time::timeout(TIMEOUT, work).await.expect("it takes for ever")
 }
 
 async fn until(mut is_so: impl FnMut() -> bool) {
@@ -179,7 +179,7 @@ async fn until(mut is_so: impl FnMut() -> bool) {
 }
 
 /// Waits until all `nodes` are connected to each other.
-async fn meet(nodes: &[&Node]) {
+async fn wait_until_joined(nodes: &[&Node]) {
     until(|| nodes.iter().all(|one| nodes.iter().all(|other| one.address == other.address || one.knows(other)))).await;
 }
 
@@ -192,7 +192,7 @@ async fn nodes_with_the_same_token_join_and_leave() {
     within(changes.changed()).await.unwrap();
     // Node `c` can learn about `a` only through `b`.
     let c = Node::start(&token(1), &[b.address]);
-    meet(&[&a, &b, &c]).await;
+    wait_until_joined(&[&a, &b, &c]).await;
     assert!(!a.site.is_alone());
     for (from, to) in [(&a, &b), (&b, &a), (&a, &c), (&c, &a)] {
         assert!(within(from.is_answered_by(to)).await);
@@ -209,16 +209,16 @@ async fn nodes_with_the_same_token_join_and_leave() {
 async fn node_with_another_token_is_refused() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &b]).await;
+    wait_until_joined(&[&a, &b]).await;
     let stranger = Node::start(&token(2), &[a.address]);
-    until(|| a.site.counts().handshakes_refused >= 1 && !a.complaints().is_empty()).await;
-    let first = a.complaints();
-    assert!(first.keys().eq(&[Complaint::Stranger]));
+    until(|| a.site.counts().handshakes_refused >= 1 && !a.warnings().is_empty()).await;
+    let first = a.warnings();
+    assert!(first.keys().eq(&[PeerWarning::UnknownPeer]));
     // A second attempt is counted but not logged.
     until(|| a.site.counts().handshakes_refused >= 2).await;
-    assert_eq!(a.complaints(), first);
+    assert_eq!(a.warnings(), first);
     assert!(stranger.site.is_alone());
-    until(|| stranger.complaints().keys().eq(&[Complaint::OtherSite])).await;
+    until(|| stranger.warnings().keys().eq(&[PeerWarning::OtherSite])).await;
     assert!(a.knows(&b) && b.knows(&a) && within(a.is_answered_by(&b)).await);
     assert_eq!(a.site.status().members.len(), 1);
     assert_eq!(b.site.counts().handshakes_refused, 0);
@@ -240,13 +240,13 @@ async fn downloading_nodes_share_the_uplink() {
 async fn peer_responds_only_to_known_report_queries() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &b]).await;
-    let ask = |question: &'static str| a.site.ask_report(b.site.own(), question, PATIENCE);
+    wait_until_joined(&[&a, &b]).await;
+    let ask = |query: &'static str| a.site.request_report(b.site.own(), query, TIMEOUT);
     assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
     let too_long = "how are you".repeat(6);
-    let too_long = a.site.ask_report(b.site.own(), &too_long, PATIENCE);
+    let too_long = a.site.request_report(b.site.own(), &too_long, TIMEOUT);
     assert_eq!((ask("who are you").await, ask("").await, too_long.await), (None, None, None));
-    let nobody = a.site.ask_report(a.site.own(), "how are you", PATIENCE);
+    let nobody = a.site.request_report(a.site.own(), "how are you", TIMEOUT);
     assert_eq!(nobody.await, None);
     assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
 }
@@ -255,29 +255,29 @@ async fn peer_responds_only_to_known_report_queries() {
 async fn invalid_certificate_is_refused_counted_and_logged_once() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &b]).await;
+    wait_until_joined(&[&a, &b]).await;
     let mut refused = 0;
     for (issuer, expired) in [(1, true), (2, false)] {
         // The peer accepts the node's certificate, but the node must reject the peer's.
         let shown = Identity::that_shows(&token(1), &token(issuer), expired);
         let address = free_address();
         let endpoint = endpoint::open(&shown, address, &Arc::default()).unwrap();
-        let mut complaints = BTreeMap::new();
+        let mut warnings = BTreeMap::new();
         for time in 0..3 {
             if let Ok(connection) = within(endpoint.connect(a.address, SERVER_NAME).unwrap()).await {
                 assert!(within(connection.accept_uni()).await.is_err(), "it is told nothing");
             }
             refused += 1;
-            let is_complained_of = || a.complaints().contains_key(&Complaint::Stranger);
+            let is_complained_of = || a.warnings().contains_key(&PeerWarning::UnknownPeer);
             until(|| a.site.counts().handshakes_refused >= refused && is_complained_of()).await;
             if time > 0 {
-                assert_eq!(a.complaints(), complaints, "the log is as before");
+                assert_eq!(a.warnings(), warnings, "the log is as before");
             }
-            complaints = a.complaints();
+            warnings = a.warnings();
         }
     }
     assert_eq!(a.site.counts().handshakes_refused, refused);
-    assert_eq!((a.complaints().len(), a.site.status().members.len()), (1, 1));
+    assert_eq!((a.warnings().len(), a.site.status().members.len()), (1, 1));
     assert!(a.knows(&b) && within(a.is_answered_by(&b)).await && within(b.is_answered_by(&a)).await);
 }
 
@@ -285,7 +285,7 @@ async fn invalid_certificate_is_refused_counted_and_logged_once() {
 async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &b]).await;
+    wait_until_joined(&[&a, &b]).await;
     let noise = UdpSocket::bind(free_address()).unwrap();
     assert_eq!(a.site.counts().noise, 0);
     let mut packet = [0; 1400];
@@ -299,7 +299,7 @@ async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
     }
     assert!(a.knows(&b) && within(a.is_answered_by(&b)).await && within(b.is_answered_by(&a)).await);
     let c = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &b, &c]).await;
+    wait_until_joined(&[&a, &b, &c]).await;
     // Packets that look like Initial packets pass the filter and are not counted. The kernel may also have dropped some
     // packets.
     until(|| (500..=1100).contains(&a.site.counts().noise)).await;
@@ -314,26 +314,26 @@ async fn peer_sending_malformed_frames_is_banned() {
     for _ in 0..10 {
         let _ = peer.control.write_all(&[1, 1, 0xff]).await;
     }
-    assert_eq!(peer.thrown_out().await, Why::PutAside.to_string());
+    assert_eq!(peer.is_disconnected().await, PeerFault::Banned.to_string());
     assert_eq!(a.site.counts().misbehaved, 4);
-    assert_eq!(a.complaints().len(), 1, "one line in the log");
+    assert_eq!(a.warnings().len(), 1, "one line in the log");
     let sound = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &sound]).await;
+    wait_until_joined(&[&a, &sound]).await;
 }
 
 #[tokio::test]
 async fn a_frame_that_is_too_long_ends_the_connection() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &b]).await;
+    wait_until_joined(&[&a, &b]).await;
     // The headers have an invalid length, a length above the frame limit, and a length above the 64-byte limit of kind
     // 5. The node must not wait for the body.
     for header in [[200, 0xff, 0xff, 0xff], [200, 0xff, 0xff, 0x7f], [5, 0xff, 0xff, 3]] {
         let mut peer = ByHand::connect(&token(1), &a).await;
-        peer.say(&header).await;
-        peer.thrown_out().await;
+        peer.send_message(&header).await;
+        peer.is_disconnected().await;
     }
-    assert_eq!((a.site.counts().misbehaved, a.complaints().len()), (3, 3), "each is another node");
+    assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (3, 3), "each is another node");
     assert!(a.knows(&b) && within(a.is_answered_by(&b)).await);
 }
 
@@ -367,16 +367,16 @@ async fn flooding_peer_is_banned() {
     let datagram = Bytes::from([200, 0].repeat(500));
     let flood = async { while peer.connection.send_datagram_wait(datagram.clone()).await.is_ok() {} };
     within(flood).await;
-    assert_eq!(peer.thrown_out().await, Why::PutAside.to_string());
+    assert_eq!(peer.is_disconnected().await, PeerFault::Banned.to_string());
     let sound = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &sound]).await;
+    wait_until_joined(&[&a, &sound]).await;
 }
 
 #[tokio::test]
 async fn repeated_messages_are_ignored_without_penalty() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
-    meet(&[&a, &b]).await;
+    wait_until_joined(&[&a, &b]).await;
     let mut peer = ByHand::connect(&token(1), &a).await;
     let node = peer.node;
     let incarnation = Incarnation(7);
@@ -387,37 +387,37 @@ async fn repeated_messages_are_ignored_without_penalty() {
         sequence: 0,
         count: 0,
         load: 0,
-        room: 255,
+        free_space: 255,
         draining: false,
         bytes: 0,
     };
-    let heads = |beat| Message::Heads(GrownFew::of([head(beat)])).encode();
+    let heads = |beat| Message::Heads(ExtendedVec::of([head(beat)])).encode();
     let hello = Message::Hello(Hello {
         version: VERSION,
         oldest: VERSION,
         incarnation,
-        addresses: Few::of([]),
+        addresses: BoundedVec::of([]),
         yours: Incarnation(0),
         members: 0,
-        name: Later::default(),
-        client_port: Later::default(),
+        name: Appended::default(),
+        client_port: Appended::default(),
     });
     let hello = hello.encode();
-    peer.say(&hello).await;
-    peer.say(&heads(3)).await;
+    peer.send_message(&hello).await;
+    peer.send_message(&heads(3)).await;
     let known = || a.site.status().members.iter().find(|member| member.node == node).map(|member| member.head);
     until(|| known() == Some(Some(head(3)))).await;
     // Replay the old messages many times, on the stream and as datagrams.
     for old in [hello, heads(1), heads(2), heads(3)] {
         for _ in 0..100 {
-            peer.say(&old).await;
+            peer.send_message(&old).await;
             peer.connection.send_datagram_wait(old.clone().into()).await.unwrap();
         }
     }
     // This message follows all replays on the stream, so its effect shows that they were processed.
-    peer.say(&heads(4)).await;
+    peer.send_message(&heads(4)).await;
     until(|| known() == Some(Some(head(4)))).await;
-    assert_eq!((a.site.counts().misbehaved, a.complaints().len()), (0, 0));
+    assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (0, 0));
     assert!(peer.is_served().await && a.knows(&b) && within(a.is_answered_by(&b)).await);
 }
 
@@ -442,8 +442,8 @@ async fn replayed_udp_packets_are_ignored() {
             }
         }
     };
-    let story = async {
-        meet(&[&a, &b]).await;
+    let run = async {
+        wait_until_joined(&[&a, &b]).await;
         assert!(within(b.is_answered_by(&a)).await);
         // Replay the packets from the relay's address and from a different one.
         let elsewhere = tokio::net::UdpSocket::bind(free_address()).await.unwrap();
@@ -455,7 +455,7 @@ async fn replayed_udp_packets_are_ignored() {
         // These requests arrive after the replayed packets.
         assert!(within(b.is_answered_by(&a)).await && within(a.is_answered_by(&b)).await);
         let SiteCounts { handshakes_refused, misbehaved, .. } = a.site.counts();
-        assert_eq!((handshakes_refused, misbehaved, a.complaints().len()), (0, 0, 0));
+        assert_eq!((handshakes_refused, misbehaved, a.warnings().len()), (0, 0, 0));
         assert!(a.knows(&b) && b.knows(&a) && a.site.status().members.len() == 1);
         // Once the connection is gone, a replayed first packet looks like a new handshake that never completes.
         within(b.site.leave()).await;
@@ -467,9 +467,9 @@ async fn replayed_udp_packets_are_ignored() {
         })
         .await;
         // No token warning is logged, because every restarting node causes such incomplete handshakes.
-        assert!(a.site.is_alone() && a.complaints().is_empty());
+        assert!(a.site.is_alone() && a.warnings().is_empty());
     };
-    tokio::select! { () = story => {}, () = forward => {} }
+    tokio::select! { () = run => {}, () = forward => {} }
 }
 
 #[tokio::test]
@@ -484,7 +484,7 @@ async fn request_streams_without_data_time_out() {
     // Using the last stream implicitly opens all earlier ones on the node.
     let (send, receive) = silent.last_mut().unwrap();
     send.write_all(&[REQUEST]).await.unwrap();
-    assert_eq!(within(receive.read_to_end(100)).await.unwrap(), ANSWER);
+    assert_eq!(within(receive.read_to_end(100)).await.unwrap(), RESPONSE);
     for (send, _receive) in silent {
         assert!(within(send.stopped()).await.unwrap().is_some());
     }
@@ -519,23 +519,23 @@ fn lease_is_granted_when_the_coordinator_is_frozen() {
     let held = KeyHash([1; 16]);
     // While both nodes run, the second requester is directed to the lease holder.
     let _grant = b.run(async {
-        meet(&[&a, &b.node]).await;
-        let grant = within(b.node.site.claim(&held, None)).await;
-        assert!(matches!(grant, Claimed::Granted(_)), "{grant:?}");
+        wait_until_joined(&[&a, &b.node]).await;
+        let lease = within(b.node.site.request_lease(&held, None)).await;
+        assert!(matches!(lease, LeaseOutcome::Granted(_)), "{lease:?}");
         let site = a.site.clone();
-        let second = runtime.spawn(async move { site.claim(&held, None).await });
+        let second = runtime.spawn(async move { site.request_lease(&held, None).await });
         let second = within(second).await.unwrap();
-        assert!(matches!(second, Claimed::Follow(peer) if peer == b.node.site.own()), "{second:?}");
-        grant
+        assert!(matches!(second, LeaseOutcome::Follow(peer) if peer == b.node.site.own()), "{second:?}");
+        lease
     });
     // Node `b` is now frozen but still connected, and it is the coordinator for about half of the keys.
     runtime.block_on(async {
         for number in 2..34 {
-            let claimed = within(a.site.claim(&KeyHash([number; 16]), None)).await;
-            assert!(matches!(claimed, Claimed::Granted(_)), "{claimed:?}");
+            let claimed = within(a.site.request_lease(&KeyHash([number; 16]), None)).await;
+            assert!(matches!(claimed, LeaseOutcome::Granted(_)), "{claimed:?}");
         }
-        let claimed = within(a.site.claim(&held, Some(b.node.site.own()))).await;
-        assert!(matches!(claimed, Claimed::Granted(_)), "{claimed:?}");
-        assert!(a.site.0.state().claims.is_empty());
+        let claimed = within(a.site.request_lease(&held, Some(b.node.site.own()))).await;
+        assert!(matches!(claimed, LeaseOutcome::Granted(_)), "{claimed:?}");
+        assert!(a.site.0.state().lease_requests.is_empty());
     });
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::{AccessLog, CacheSize, ClientNetwork, Other, Window};
+use crate::config::{AccessLog, CacheSize, ClientNetwork, OtherContent, Window};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,14 +19,14 @@ impl Machine {
         path
     }
 
-    fn here(&self, is_root: bool, variables: &[(&str, &str)]) -> Surroundings {
+    fn here(&self, is_root: bool, variables: &[(&str, &str)]) -> ProcessEnvironment {
         let home = self.0.path().join("home").display().to_string();
         let mut all: BTreeMap<String, String> = [("HOME".to_owned(), home)].into();
         all.extend(variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
-        Surroundings { variables: all, is_root, host: "lab1.example.org".into(), root: self.0.path().into() }
+        ProcessEnvironment { variables: all, is_root, host: "lab1.example.org".into(), root: self.0.path().into() }
     }
 
-    fn load(&self, variables: &[(&str, &str)]) -> Result<Loaded, String> {
+    fn load(&self, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
         load(&Overrides::default(), &self.here(true, variables)).map_err(|e| self.relative(&e.to_string()))
     }
 
@@ -35,13 +35,13 @@ impl Machine {
     }
 }
 
-fn of_text(text: &str) -> Result<Loaded, String> {
+fn of_text(text: &str) -> Result<LoadedConfig, String> {
     let machine = Machine::new();
     machine.write("etc/imirror/imirror.toml", text);
     machine.load(&[])
 }
 
-fn origin(loaded: &Loaded, key: &str) -> String {
+fn origin(loaded: &LoadedConfig, key: &str) -> String {
     loaded.shown.iter().find(|shown| shown.key == key).unwrap().origin.clone()
 }
 
@@ -150,10 +150,10 @@ access = "json"
         ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"]
     );
     assert_eq!(config.freshness.metadata, Window::For(Duration::from_secs(60)));
-    assert_eq!((config.freshness.package, config.freshness.other), (Window::Immutable, Other::Pass));
+    assert_eq!((config.freshness.package, config.freshness.other), (Window::Immutable, OtherContent::Pass));
     assert_eq!((config.helper.window, config.icp.listen.unwrap().port()), (Some((60, 360)), 3130));
     assert_eq!(config.log.access, AccessLog::Json);
-    assert_eq!(config.site.token.as_ref().unwrap().spelled(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
+    assert_eq!(config.site.token.as_ref().unwrap().to_text(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
     assert!(!format!("{loaded:?}").contains("or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72"), "secrets are not shown");
     for key in keys::all() {
         assert!(origin(&loaded, key.name).contains("imirror.toml:"), "{} is not in this test", key.name);
@@ -362,7 +362,7 @@ fn token_is_loaded_from_its_file() {
     let set_mode = |mode: u32| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
     set_mode(0o644);
     let loaded = machine.load(&[]).unwrap();
-    assert_eq!(loaded.config.site.token.as_ref().unwrap().spelled(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
+    assert_eq!(loaded.config.site.token.as_ref().unwrap().to_text(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
     assert!(loaded.warnings[0].contains("chmod 600"), "{:?}", loaded.warnings);
     set_mode(0o600);
     assert!(machine.load(&[]).unwrap().warnings.is_empty());
@@ -374,7 +374,7 @@ fn token_is_loaded_from_its_file() {
     );
     let token = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
     let loaded = machine.load(&[("IMIRROR_SITE_TOKEN", token)]).unwrap();
-    assert_eq!(loaded.config.site.token.unwrap().spelled(), token);
+    assert_eq!(loaded.config.site.token.unwrap().to_text(), token);
     let problem = machine.load(&[("IMIRROR_SITE_TOKEN", "im1x")]).unwrap().token_problem.unwrap().to_string();
     assert!(problem.contains("IMIRROR_SITE_TOKEN: a site token has 43 characters"), "{problem}");
 }

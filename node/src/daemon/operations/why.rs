@@ -8,88 +8,93 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
 use crate::content::Url;
-use crate::daemon::Parts;
-use crate::family::called_by_path;
+use crate::daemon::Components;
+use crate::family::package_name_from_path;
 use crate::fault::Fault;
 use crate::os::tasks;
-use crate::repository::{Generations, asked_at};
+use crate::repository::{Generations, request_url};
 use crate::server::pages::Operations;
 use crate::store::Store;
-use crate::telemetry::private::{Hide, shown};
-use crate::telemetry::status::{Found, Reason, Request, Why};
+use crate::telemetry::redaction::{Hide, redact};
+use crate::telemetry::status::{ExplainedFile, Explanation, Reason, Request};
 use crate::telemetry::{Telemetry, reasons};
 
 /// The maximum number of files that are described in full. Further matches are only counted.
 const FOUND_MAX: usize = 5;
 
 /// The maximum number of matches taken from the store, and separately from the package indexes.
-const NAMED_MAX: usize = 1000;
+const MATCHES_MAX: usize = 1000;
 
 /// The maximum length of the name to search for, in bytes.
 const NAME_MAX: usize = 1000;
 
 /// The maximum number of matching files that one node reports.
-const TOLD_MAX: usize = 100;
+const REPORTED_MAX: usize = 100;
 
 /// One node's requests and log events for a file.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(in crate::daemon) struct Known {
+pub(in crate::daemon) struct FileHistory {
     url: String,
     /// Past requests for the file, newest first.
     requests: Vec<Request>,
     reasons: Vec<Reason>,
 }
 
-impl Parts {
+impl Components {
     /// Explains how the package, file or URL `name` was served, using data from all nodes.
     ///
     /// # Errors
     /// Fails if `name` is empty, too long or an invalid URL.
-    pub(super) async fn why_of(&self, name: &str) -> Result<Why, Fault> {
+    pub(super) async fn explain(&self, name: &str) -> Result<Explanation, Fault> {
         let name = name.trim();
         if name.is_empty() || name.len() > NAME_MAX {
             return Err(Fault::bad_request("specify a package name, a file name or a URL"));
         }
-        let (here, elsewhere) = tokio::join!(self.known_of(name), self.known_elsewhere(name));
+        let (here, elsewhere) = tokio::join!(self.file_histories(name), self.peer_file_histories(name));
         let files = merged(here?, elsewhere);
-        let mut why = Why { name: name.into(), more: files.len().saturating_sub(FOUND_MAX) as u64, ..Why::default() };
-        for Known { url, requests, reasons } in files.into_iter().take(FOUND_MAX) {
+        let mut why = Explanation {
+            name: name.into(),
+            more: files.len().saturating_sub(FOUND_MAX) as u64,
+            ..Explanation::default()
+        };
+        for FileHistory { url, requests, reasons } in files.into_iter().take(FOUND_MAX) {
             // The lookup can fail for a file that a peer reported from a repository that this node does not know.
             let Ok(now) = self.lookup(url).await else { continue };
-            why.found.push(Found { now, requests, reasons });
+            why.found.push(ExplainedFile { now, requests, reasons });
         }
         Ok(why.hidden())
     }
 
     /// Returns this node's data on the files that match `name`, most recently requested first.
-    pub(in crate::daemon) async fn known_of(&self, name: &str) -> Result<Vec<Known>, Fault> {
+    pub(in crate::daemon) async fn file_histories(&self, name: &str) -> Result<Vec<FileHistory>, Fault> {
         // Run one search at a time, because each one reads a lot of data.
-        let _turn = self.asking_why.lock().await;
+        let _turn = self.why_queries.lock().await;
         let files = match name.contains("://") {
-            true => self.files_at(self.meant(name).await?).await?,
+            true => self.files_at(self.resolve_url(name).await?).await?,
             false => self.files_named(name.to_owned()).await?,
         };
-        let mut known: Vec<Known> = files.into_iter().map(|(url, requests)| self.known(&url, requests)).collect();
+        let mut known: Vec<FileHistory> =
+            files.into_iter().map(|(url, requests)| self.file_history(&url, requests)).collect();
         sort(&mut known);
-        known.truncate(TOLD_MAX);
+        known.truncate(REPORTED_MAX);
         Ok(known)
     }
 
     /// Combines the requests for a file with its recent log events and failures.
-    fn known(&self, url: &Url, requests: Vec<Request>) -> Known {
-        let names = [in_the_log(self.repos.resolve(url).key.as_str()), in_the_log(url.as_str())];
+    fn file_history(&self, url: &Url, requests: Vec<Request>) -> FileHistory {
+        let names = [logged_url(self.repos.resolve(url).key.as_str()), logged_url(url.as_str())];
         let is_it = |url: &str| {
-            let logged = in_the_log(url);
+            let logged = logged_url(url);
             names.contains(&logged) || requests.iter().any(|request| request.url == logged)
         };
         let failures = self.telemetry.failures().into_iter().filter(|failure| is_it(&failure.what));
         let failures = failures.map(|failure| Reason { at: failure.at, url: failure.what, why: failure.why });
-        let reasons = reasons::of(is_it).into_iter().chain(failures).collect();
-        Known { url: url.to_string(), requests, reasons }
+        let reasons = reasons::matching(is_it).into_iter().chain(failures).collect();
+        FileHistory { url: url.to_string(), requests, reasons }
     }
 
     async fn files_at(&self, url: Url) -> Result<Vec<(Url, Vec<Request>)>, Fault> {
-        let (telemetry, logged) = (self.telemetry.clone(), in_the_log(url.as_str()));
+        let (telemetry, logged) = (self.telemetry.clone(), logged_url(url.as_str()));
         let search = move || requests(&telemetry, &logged, |url| url == logged);
         Ok(vec![(url, tasks::blocking("what became of a URL", search).await.map_err(ended)?)])
     }
@@ -99,20 +104,20 @@ impl Parts {
         let (store, generations, telemetry) =
             (self.proxy.handles().store.clone(), self.generations.clone(), self.telemetry.clone());
         let search = move || {
-            let asked = requests(&telemetry, part_of(&name), |url| is_called(url, &name));
-            (stored(&store, &name), listed(&generations, &name), asked)
+            let past_requests = requests(&telemetry, search_term(&name), |url| matches_name(url, &name));
+            (stored(&store, &name), listed(&generations, &name), past_requests)
         };
-        let (stored, listed, asked) = tasks::blocking("files of a name", search).await.map_err(ended)?;
+        let (stored, listed, past_requests) = tasks::blocking("files of a name", search).await.map_err(ended)?;
         // Group by cache key, so that the same file on different mirrors appears once.
         let mut files: BTreeMap<Url, Vec<Request>> = BTreeMap::new();
         for url in stored.into_iter().chain(listed) {
             files.entry(self.repos.resolve(&url).key).or_default();
         }
-        for request in asked {
+        for request in past_requests {
             let Ok(url) = Url::parse(&request.url) else { continue };
             let key = self.repos.resolve(&url).key;
             // Also compare the redacted form, because the access log omits the secrets in a URL.
-            let known = files.keys().find(|file| **file == key || in_the_log(file.as_str()) == request.url).cloned();
+            let known = files.keys().find(|file| **file == key || logged_url(file.as_str()) == request.url).cloned();
             files.entry(known.unwrap_or(key)).or_default().push(request);
         }
         Ok(files.into_iter().collect())
@@ -124,12 +129,12 @@ fn ended(error: JoinError) -> Fault {
 }
 
 /// Returns a URL as it appears in the access log: redacted and without its query string.
-fn in_the_log(url: &str) -> String {
-    shown(url.split_inclusive('?').next().unwrap_or_default()).into_owned()
+fn logged_url(url: &str) -> String {
+    redact(url.split_inclusive('?').next().unwrap_or_default()).into_owned()
 }
 
 /// Merges the results from peers into this node's results, so that each file appears once.
-fn merged(mut files: Vec<Known>, elsewhere: Vec<(String, Vec<Known>)>) -> Vec<Known> {
+fn merged(mut files: Vec<FileHistory>, elsewhere: Vec<(String, Vec<FileHistory>)>) -> Vec<FileHistory> {
     for (node, known) in elsewhere {
         for mut theirs in known {
             theirs.requests.iter_mut().for_each(|request| request.node = Some(node.clone()));
@@ -147,7 +152,7 @@ fn merged(mut files: Vec<Known>, elsewhere: Vec<(String, Vec<Known>)>) -> Vec<Kn
 }
 
 /// Sorts each file's requests and log events newest first, and the files by their most recent request.
-fn sort(files: &mut [Known]) {
+fn sort(files: &mut [FileHistory]) {
     for file in &mut *files {
         file.requests.sort_by_key(|request| std::cmp::Reverse(request.at));
         file.reasons.sort_by_key(|reason| std::cmp::Reverse(reason.at));
@@ -162,16 +167,18 @@ fn requests(telemetry: &Arc<Telemetry>, part: &str, wanted: impl Fn(&str) -> boo
 }
 
 /// Strips the architecture from a name, leaving a substring that every matching URL contains.
-fn part_of(name: &str) -> &str {
+fn search_term(name: &str) -> &str {
     name.split(':').next().unwrap_or(name)
 }
 
 /// Returns whether `name` matches `url`. It can be the file name, the URL without its scheme, or the package name with
 /// an optional architecture.
-fn is_called(url: &str, name: &str) -> bool {
+fn matches_name(url: &str, name: &str) -> bool {
     let url = url.split('?').next().unwrap_or_default();
     let is_file = [url.rsplit('/').next(), url.split("://").nth(1)].contains(&Some(name));
-    is_file || url.contains(part_of(name)) && called_by_path(url).is_some_and(|called| is_name_of(&called, name))
+    is_file
+        || url.contains(search_term(name))
+            && package_name_from_path(url).is_some_and(|called| is_name_of(&called, name))
 }
 
 fn is_name_of(called: &str, name: &str) -> bool {
@@ -182,7 +189,7 @@ fn stored(store: &Store, name: &str) -> Vec<Url> {
     let mut found = Vec::new();
     // If the store's index cannot be read, the search just finds nothing there.
     let _ = store.each(|entry| {
-        if found.len() < NAMED_MAX && is_called(entry.url.as_str(), name) {
+        if found.len() < MATCHES_MAX && matches_name(entry.url.as_str(), name) {
             found.push(entry.url.clone());
         }
     });
@@ -192,15 +199,15 @@ fn stored(store: &Store, name: &str) -> Vec<Url> {
 /// Returns the URL of the newest matching package in each package index.
 fn listed(generations: &Generations, name: &str) -> Vec<Url> {
     let mut found = Vec::new();
-    for outlook in generations.outlooks() {
-        for list in &outlook.lists {
-            let paths = (0..list.len()).filter_map(|index| list.brief(index));
-            let paths = paths.filter(|brief| brief.path.contains(part_of(name)) && is_called(brief.path, name));
-            let newest = paths.max_by(|a, b| list.metadata().order(a.version, b.version));
-            found.extend(newest.and_then(|brief| asked_at(&outlook.base, brief.path)));
+    for view in generations.views() {
+        for list in &view.lists {
+            let paths = (0..list.len()).filter_map(|index| list.summary(index));
+            let paths = paths.filter(|brief| brief.path.contains(search_term(name)) && matches_name(brief.path, name));
+            let newest = paths.max_by(|a, b| list.metadata().compare_versions(a.version, b.version));
+            found.extend(newest.and_then(|brief| request_url(&view.base, brief.path)));
         }
     }
-    found.truncate(NAMED_MAX);
+    found.truncate(MATCHES_MAX);
     found
 }
 
@@ -220,11 +227,11 @@ mod tests {
             from: None,
             node: None,
         };
-        let known = |url: &str, requests| Known { url: url.into(), requests, reasons: Vec::new() };
+        let known = |url: &str, requests| FileHistory { url: url.into(), requests, reasons: Vec::new() };
         let here = vec![known("a", vec![request(3, "x")])];
         let there = vec![known("a", vec![request(4, "y"), request(1, "z")]), known("b", vec![request(9, "y")])];
         let files = merged(here, vec![("lab2".into(), there)]);
-        let said = |file: &Known| -> Vec<String> {
+        let said = |file: &FileHistory| -> Vec<String> {
             let node = |request: &Request| request.node.clone().unwrap_or_default();
             file.requests.iter().map(|request| format!("{} {}", request.client, node(request))).collect()
         };
@@ -236,11 +243,11 @@ mod tests {
     fn name_matches_a_whole_file_name_or_package_name() {
         let url = "http://example.org/d/pool/v/vlc/vlc_3.0.21-1_amd64.deb?x";
         for name in ["vlc", "vlc:amd64", "vlc_3.0.21-1_amd64.deb", "example.org/d/pool/v/vlc/vlc_3.0.21-1_amd64.deb"] {
-            assert!(is_called(url, name), "{name}");
+            assert!(matches_name(url, name), "{name}");
         }
         for name in ["vl", "vlc:arm64", "vlc_3.0.21-1", "pool", "3.0.21-1", "deb"] {
-            assert!(!is_called(url, name), "{name}");
+            assert!(!matches_name(url, name), "{name}");
         }
-        assert!(is_called("http://example.org/d/dists/s/InRelease", "InRelease"));
+        assert!(matches_name("http://example.org/d/dists/s/InRelease", "InRelease"));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::family::package::{Package, Relations, VALUE_MAX, bad, checked, checked_path};
+use crate::family::package::{Package, Relations, VALUE_MAX, checked, checked_path, invalid_data};
 use crate::family::tar;
 
 /// Maximum line length in bytes. Lines can be long, because some packages provide thousands of commands.
@@ -20,12 +20,12 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
         is_index = true;
         index(content, each)
     })?;
-    if is_index { Ok(()) } else { Err(bad("not a valid APKINDEX file")) }
+    if is_index { Ok(()) } else { Err(invalid_data("not a valid APKINDEX file")) }
 }
 
 /// The fields of a package that have been parsed so far.
 #[derive(Default)]
-struct Partial {
+struct PartialPackage {
     name: String,
     version: String,
     arch: String,
@@ -35,26 +35,28 @@ struct Partial {
 
 fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let (mut line, mut number) = (Vec::new(), 0u64);
-    let mut package = Partial::default();
+    let mut package = PartialPackage::default();
     loop {
         line.clear();
         let read = (&mut *content).take(LINE_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
         if read == LINE_MAX {
-            return Err(bad(format!("line {number} is not terminated")));
+            return Err(invalid_data(format!("line {number} is not terminated")));
         }
         // Decode lossily, because descriptions can be in any encoding.
         let text = String::from_utf8_lossy(line.trim_ascii_end());
         match (&*text, text.split_once(':')) {
             ("", _) => {
                 if let Some(package) =
-                    std::mem::take(&mut package).finish().map_err(|e| bad(format!("line {number}: {e}")))?
+                    std::mem::take(&mut package).finish().map_err(|e| invalid_data(format!("line {number}: {e}")))?
                 {
                     each(package)?;
                 }
             }
-            (_, Some((key, value))) => package.take(key, value).map_err(|e| bad(format!("line {number}: {e}")))?,
-            _ => return Err(bad(format!("line {number} is not a valid field"))),
+            (_, Some((key, value))) => {
+                package.take(key, value).map_err(|e| invalid_data(format!("line {number}: {e}")))?
+            }
+            _ => return Err(invalid_data(format!("line {number} is not a valid field"))),
         }
         if read == 0 {
             return Ok(());
@@ -62,7 +64,7 @@ fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<
     }
 }
 
-impl Partial {
+impl PartialPackage {
     fn take(&mut self, key: &str, value: &str) -> io::Result<()> {
         let set = |place: &mut String| checked(value).map(|value| value.clone_into(place));
         match key {

@@ -5,21 +5,21 @@ use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
 use super::{Alpine, apkindex, version};
-use crate::family::listing::{Below, Listing, numbered};
-use crate::family::relation::{Comparison, Need, Relation, joined_relation};
-use crate::family::{Metadata, Package, Signed};
+use crate::family::listing::{Listing, RepositoryDirs, release_number};
+use crate::family::relation::{Comparison, Dependency, Relation, joined_relation};
+use crate::family::{Metadata, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
 impl Metadata for Alpine {
-    fn letter(&self) -> u8 {
+    fn format_tag(&self) -> u8 {
         b'p'
     }
 
-    fn root<'u>(&self, folder: &'u str, name: &str) -> Option<Below<'u>> {
-        (name == "APKINDEX.tar.gz").then(|| Below::all(folder))
+    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+        (name == "APKINDEX.tar.gz").then(|| RepositoryDirs::all(dir))
     }
 
-    fn may_name_from_above(&self) -> bool {
+    fn allows_paths_from_parent(&self) -> bool {
         false
     }
 
@@ -27,11 +27,11 @@ impl Metadata for Alpine {
         None
     }
 
-    fn signature(&self, _: &str) -> Signed {
-        Signed::ByClients
+    fn signature(&self, _: &str) -> SignatureLocation {
+        SignatureLocation::ByClients
     }
 
-    fn read_without(&self, _: &str) -> Option<&'static str> {
+    fn fallback_root(&self, _: &str) -> Option<&'static str> {
         None
     }
 
@@ -39,26 +39,26 @@ impl Metadata for Alpine {
         apkindex::read(list, each)
     }
 
-    fn order(&self, a: &str, b: &str) -> Ordering {
-        version::order(a, b)
+    fn compare_versions(&self, a: &str, b: &str) -> Ordering {
+        version::compare(a, b)
     }
 
-    fn is_within(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-        version::is_within(version, comparison, bound)
+    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+        version::satisfies(version, comparison, bound)
     }
 
     /// Parses space-separated dependencies such as `a>=1 so:libc.musl-x86_64.so.1 !b`. Conflicts, marked `!`, are
     /// skipped.
-    fn needs<'t>(&self, text: &'t str) -> Vec<Need<'t>> {
+    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
         let wanted = text.split_ascii_whitespace().filter(|word| !word.starts_with('!'));
-        wanted.filter_map(joined_relation).map(Need::from).collect()
+        wanted.filter_map(joined_relation).map(Dependency::from).collect()
     }
 
     fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
         text.split_ascii_whitespace().filter_map(joined_relation).collect()
     }
 
-    fn is_for_all(&self, arch: &str) -> bool {
+    fn is_arch_independent(&self, arch: &str) -> bool {
         matches!(arch, "noarch" | "")
     }
 
@@ -66,7 +66,7 @@ impl Metadata for Alpine {
         false
     }
 
-    fn machine(&self, arch: &'static str) -> &'static str {
+    fn arch_name(&self, arch: &'static str) -> &'static str {
         arch
     }
 
@@ -74,7 +74,7 @@ impl Metadata for Alpine {
         &[&["APKINDEX.tar.gz"]]
     }
 
-    fn usual_places(&self) -> &'static [&'static [&'static str]] {
+    fn usual_layouts(&self) -> &'static [&'static [&'static str]] {
         &[
             &["latest-stable/main/ARCH/APKINDEX.tar.gz", "alpine/latest-stable/main/ARCH/APKINDEX.tar.gz"],
             &["latest-stable/community/ARCH/APKINDEX.tar.gz", "alpine/latest-stable/community/ARCH/APKINDEX.tar.gz"],
@@ -93,8 +93,8 @@ impl Metadata for Alpine {
         true
     }
 
-    fn release(&self, folders: &[&str]) -> Option<String> {
-        numbered(folders)
+    fn release(&self, dirs: &[&str]) -> Option<String> {
+        release_number(dirs)
     }
 
     fn name_in_cache(&self, _: &Package) -> Option<String> {

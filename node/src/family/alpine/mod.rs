@@ -4,11 +4,11 @@ mod apkindex;
 mod metadata;
 mod version;
 
-use super::called::{has_digit, without_last};
-use super::classify::{Found, Installer, before, is_word};
+use super::classify::{Installer, PathMatch, is_word, strip_ending};
 use super::images::is_arch;
-use super::place::Place;
-use super::{Beginning, Class, Client, Distribution, Rules};
+use super::naming::{has_digit, without_last};
+use super::url_path::UrlPath;
+use super::{Class, Client, Distribution, FamilyRules, MagicNumber};
 
 #[derive(Debug)]
 pub(super) struct Alpine;
@@ -19,21 +19,21 @@ const CLIENTS: [Client; 1] = [Client {
     agents: &["libfetch", "apk-tools"],
     needs_keep_alive: true,
     falls_back: false,
-    by_hand: "# in the shell that runs apk; it uses a proxy only for lines with http: in /etc/apk/repositories\n\
+    manual_setup: "# in the shell that runs apk; it uses a proxy only for lines with http: in /etc/apk/repositories\n\
               export http_proxy=http://{node}\n",
     script: include_str!("apk.sh"),
     programs: &[("apk", concat!(include_str!("../in_front.sh"), include_str!("apk_in_front.sh")))],
 }];
 
-impl Rules for Alpine {
-    fn classify(&self, place: &Place<'_>) -> Found {
+impl FamilyRules for Alpine {
+    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         match place.name.as_ref() {
             "APKINDEX.tar.gz" | "Packages.adb" | "packages.adb" => Some((Class::MutableMetadata, None)),
-            name => before(name, ".apk").map(|_| (Class::Package, None)),
+            name => strip_ending(name, ".apk").map(|_| (Class::Package, None)),
         }
     }
 
-    fn has_true_digests_in_names(&self) -> bool {
+    fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
@@ -42,7 +42,7 @@ impl Rules for Alpine {
     }
 
     /// Packages start with the gzip magic number, or with `ADB` in the apk 3 format.
-    fn beginnings(&self) -> &'static [Beginning] {
+    fn magic_numbers(&self) -> &'static [MagicNumber] {
         &[(&[".apk"], &[b"\x1f\x8b", b"ADB"]), (&[".adb"], &[b"ADB"])]
     }
 
@@ -54,20 +54,20 @@ impl Rules for Alpine {
 impl Distribution for Alpine {
     /// Recognises netboot files such as `releases/x86_64/netboot-3.20.3/vmlinuz-lts`, and the `modloop-*` kernel module
     /// images.
-    fn installs(&self, place: &Place<'_>) -> Option<Installer> {
+    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer> {
         let is_tree = |three: &[&str]| three[0] == "releases" && is_arch(three[1]) && is_netboot(three[2]);
-        let is_netboot = place.folders().collect::<Vec<_>>().windows(3).any(is_tree);
+        let is_netboot = place.dirs().collect::<Vec<_>>().windows(3).any(is_tree);
         let is_modules = place.name.strip_prefix("modloop-").is_some_and(|flavor| is_word(flavor, "-"));
         (is_netboot || is_modules).then_some(Installer { list: None })
     }
 
-    fn idle_parameter(&self, _: &Place<'_>) -> Option<&'static str> {
+    fn ignored_parameter(&self, _: &UrlPath<'_>) -> Option<&'static str> {
         None
     }
 
     /// Extracts the name and architecture from `ARCH/NAME-VERSION-rRELEASE.apk`.
-    fn called<'f>(&self, folder: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
-        Some((without_last(file.strip_suffix(".apk")?, 2)?, folder))
+    fn package_name<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
+        Some((without_last(file.strip_suffix(".apk")?, 2)?, dir))
     }
 
     fn patterns(&self) -> &'static [&'static str] {
@@ -79,6 +79,6 @@ impl Distribution for Alpine {
     }
 }
 
-fn is_netboot(folder: &str) -> bool {
-    folder == "netboot" || folder.strip_prefix("netboot-").is_some_and(|version| is_word(version, "._"))
+fn is_netboot(dir: &str) -> bool {
+    dir == "netboot" || dir.strip_prefix("netboot-").is_some_and(|version| is_word(version, "._"))
 }

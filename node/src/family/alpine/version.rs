@@ -5,19 +5,19 @@ use std::cmp::Ordering;
 use crate::family::relation::Comparison;
 use crate::family::version::{Number, take};
 
-pub(super) fn order(a: &str, b: &str) -> Ordering {
+pub(super) fn compare(a: &str, b: &str) -> Ordering {
     tokens(a.as_bytes()).cmp(tokens(b.as_bytes()))
 }
 
 /// Returns whether `version` satisfies the bound. The `~` operator matches versions that start with the bound's
 /// components.
-pub(super) fn is_within(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_some_and(|version| match comparison {
         Comparison::BeginsWith => {
             let mut version = tokens(version.as_bytes());
             tokens(bound.as_bytes()).take_while(|token| *token != Token::End).all(|t| version.next() == Some(t))
         }
-        _ => comparison.fits(order(version, bound)),
+        _ => comparison.accepts(compare(version, bound)),
     })
 }
 
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn versions_sort_in_apk_order() {
         ascending(
-            order,
+            compare,
             &[
                 &["", "nonsense", "."],
                 &["0.1.0_alpha_pre2"],
@@ -160,9 +160,9 @@ mod tests {
 
     #[test]
     fn tilde_bound_matches_versions_with_that_prefix() {
-        let begins = |version, prefix| is_within(Some(version), BeginsWith, prefix);
+        let begins = |version, prefix| satisfies(Some(version), BeginsWith, prefix);
         assert!(begins("1.2.3-r0", "1.2") && begins("1.2-r1", "1.2-r1") && begins("3.12.1_p1", "3"));
         assert!(!begins("1.20", "1.2") && !begins("1.2", "1.2.0") && !begins("1.2-r11", "1.2-r1"));
-        assert!(is_within(Some("1.2-r3"), Greater, "1.2"));
+        assert!(satisfies(Some("1.2-r3"), Greater, "1.2"));
     }
 }

@@ -6,7 +6,7 @@
 use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, bad, checked, checked_path};
+use crate::family::package::{Package, Relations, checked, checked_path, invalid_data};
 use crate::family::tar;
 
 /// Maximum size of one package's `desc` file, in bytes.
@@ -21,10 +21,10 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
         bytes.clear();
         content.take(DESC_MAX + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > DESC_MAX {
-            return Err(bad(format!("{path:?} exceeds the size limit for a package description")));
+            return Err(invalid_data(format!("{path:?} exceeds the size limit for a package description")));
         }
         // Decode lossily, because packager names can be in any encoding.
-        match package(&String::from_utf8_lossy(&bytes)).map_err(|e| bad(format!("{path:?}: {e}")))? {
+        match package(&String::from_utf8_lossy(&bytes)).map_err(|e| invalid_data(format!("{path:?}: {e}")))? {
             Some(package) => each(package),
             None => Ok(()),
         }

@@ -4,21 +4,21 @@ use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
 use super::{Arch, database, version};
-use crate::family::listing::{Below, Listing, numbered};
-use crate::family::relation::{Comparison, Need, Relation, joined_relation};
-use crate::family::{Metadata, Package, Signed};
+use crate::family::listing::{Listing, RepositoryDirs, release_number};
+use crate::family::relation::{Comparison, Dependency, Relation, joined_relation};
+use crate::family::{Metadata, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
 impl Metadata for Arch {
-    fn letter(&self) -> u8 {
+    fn format_tag(&self) -> u8 {
         b'a'
     }
 
-    fn root<'u>(&self, folder: &'u str, name: &str) -> Option<Below<'u>> {
-        name.strip_suffix(".db").is_some_and(|name| !name.is_empty()).then(|| Below::all(folder))
+    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+        name.strip_suffix(".db").is_some_and(|name| !name.is_empty()).then(|| RepositoryDirs::all(dir))
     }
 
-    fn may_name_from_above(&self) -> bool {
+    fn allows_paths_from_parent(&self) -> bool {
         false
     }
 
@@ -26,11 +26,11 @@ impl Metadata for Arch {
         None
     }
 
-    fn signature(&self, _: &str) -> Signed {
-        Signed::Beside(".sig")
+    fn signature(&self, _: &str) -> SignatureLocation {
+        SignatureLocation::Detached(".sig")
     }
 
-    fn read_without(&self, _: &str) -> Option<&'static str> {
+    fn fallback_root(&self, _: &str) -> Option<&'static str> {
         None
     }
 
@@ -38,24 +38,24 @@ impl Metadata for Arch {
         database::read(list, each)
     }
 
-    fn order(&self, a: &str, b: &str) -> Ordering {
-        version::order(a, b)
+    fn compare_versions(&self, a: &str, b: &str) -> Ordering {
+        version::compare(a, b)
     }
 
-    fn is_within(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-        version::is_within(version, comparison, bound)
+    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+        version::satisfies(version, comparison, bound)
     }
 
     /// Parses one dependency per line, such as `a>=1`.
-    fn needs<'t>(&self, text: &'t str) -> Vec<Need<'t>> {
-        text.lines().filter_map(joined_relation).map(Need::from).collect()
+    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
+        text.lines().filter_map(joined_relation).map(Dependency::from).collect()
     }
 
     fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
         text.lines().filter_map(joined_relation).collect()
     }
 
-    fn is_for_all(&self, arch: &str) -> bool {
+    fn is_arch_independent(&self, arch: &str) -> bool {
         matches!(arch, "any" | "")
     }
 
@@ -63,7 +63,7 @@ impl Metadata for Arch {
         false
     }
 
-    fn machine(&self, arch: &'static str) -> &'static str {
+    fn arch_name(&self, arch: &'static str) -> &'static str {
         arch
     }
 
@@ -71,7 +71,7 @@ impl Metadata for Arch {
         &[&["core.db", "extra.db"]]
     }
 
-    fn usual_places(&self) -> &'static [&'static [&'static str]] {
+    fn usual_layouts(&self) -> &'static [&'static [&'static str]] {
         &[
             &["core/os/ARCH/core.db", "archlinux/core/os/ARCH/core.db"],
             &["extra/os/ARCH/extra.db", "archlinux/extra/os/ARCH/extra.db"],
@@ -90,8 +90,8 @@ impl Metadata for Arch {
         true
     }
 
-    fn release(&self, folders: &[&str]) -> Option<String> {
-        numbered(folders)
+    fn release(&self, dirs: &[&str]) -> Option<String> {
+        release_number(dirs)
     }
 
     fn name_in_cache(&self, _: &Package) -> Option<String> {

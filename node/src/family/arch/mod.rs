@@ -4,11 +4,11 @@ mod database;
 mod metadata;
 mod version;
 
-use super::called::{has_digit, without_last};
-use super::classify::{Found, Installer, before};
+use super::classify::{Installer, PathMatch, strip_ending};
 use super::images::is_arch;
-use super::place::Place;
-use super::{Beginning, Class, Client, Distribution, Rules};
+use super::naming::{has_digit, without_last};
+use super::url_path::UrlPath;
+use super::{Class, Client, Distribution, FamilyRules, MagicNumber};
 
 #[derive(Debug)]
 pub(super) struct Arch;
@@ -19,7 +19,7 @@ const CLIENTS: [Client; 1] = [Client {
     agents: &["pacman"],
     needs_keep_alive: false,
     falls_back: true,
-    by_hand: "# /etc/pacman.conf, in each repository's section, above its Server or Include line;\n\
+    manual_setup: "# /etc/pacman.conf, in each repository's section, above its Server or Include line;\n\
               # packages come from here, databases from the Server as well when it is listed like this:\n\
               CacheServer = http://{node}/MIRROR-HOST/PATH/$repo/os/$arch\nServer = http://{node}/MIRROR-HOST/PATH/$repo/os/$arch\n",
     script: include_str!("pacman.sh"),
@@ -29,21 +29,22 @@ const CLIENTS: [Client; 1] = [Client {
     )],
 }];
 
-impl Rules for Arch {
-    fn classify(&self, place: &Place<'_>) -> Found {
+impl FamilyRules for Arch {
+    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         let name = place.name.strip_suffix(".sig").unwrap_or(&place.name);
         // These are the compression suffixes that makepkg can produce (makepkg.conf(5), PKGEXT and DBEXT).
         let stem = ["", ".gz", ".bz2", ".xz", ".zst", ".lrz", ".lzo", ".Z", ".lz4", ".lz"]
             .iter()
-            .find_map(|kind| before(name, kind)?.strip_suffix(".tar"));
-        if stem.and_then(|stem| before(stem, ".pkg")).is_some() {
+            .find_map(|kind| strip_ending(name, kind)?.strip_suffix(".tar"));
+        if stem.and_then(|stem| strip_ending(stem, ".pkg")).is_some() {
             return Some((Class::Package, None));
         }
         let database = stem.unwrap_or(name);
-        (before(database, ".db").or(before(database, ".files")).is_some()).then_some((Class::MutableMetadata, None))
+        (strip_ending(database, ".db").or(strip_ending(database, ".files")).is_some())
+            .then_some((Class::MutableMetadata, None))
     }
 
-    fn has_true_digests_in_names(&self) -> bool {
+    fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
@@ -51,7 +52,7 @@ impl Rules for Arch {
         file.contains(".pkg.tar").then(|| has_digit(file))
     }
 
-    fn beginnings(&self) -> &'static [Beginning] {
+    fn magic_numbers(&self) -> &'static [MagicNumber] {
         &[]
     }
 
@@ -62,23 +63,23 @@ impl Rules for Arch {
 
 impl Distribution for Arch {
     /// Recognises the files of an installation medium built by `archiso`, which mirrors also offer unpacked.
-    fn installs(&self, place: &Place<'_>) -> Option<Installer> {
-        let (name, folders) = (place.name.as_ref(), place.folders().collect::<Vec<_>>());
+    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer> {
+        let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
         let is_root = || name.starts_with("airootfs.");
-        match &*folders {
-            [.., "arch", "boot"] => before(name, "-ucode.img").map(|_| Installer { list: None }),
+        match &*dirs {
+            [.., "arch", "boot"] => strip_ending(name, "-ucode.img").map(|_| Installer { list: None }),
             [.., "arch", "boot", arch] if is_arch(arch) => Some(Installer { list: None }),
             [.., "arch", arch] if is_arch(arch) && is_root() => Some(Installer { list: Some(("airootfs.sha512", 0)) }),
             _ => None,
         }
     }
 
-    fn idle_parameter(&self, _: &Place<'_>) -> Option<&'static str> {
+    fn ignored_parameter(&self, _: &UrlPath<'_>) -> Option<&'static str> {
         None
     }
 
     /// Extracts the name and architecture from `NAME-VERSION-RELEASE-ARCH.pkg.tar.zst`.
-    fn called<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
+    fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, compression) = file.split_once(".pkg.tar")?;
         let (rest, arch) = stem.rsplit_once('-').filter(|_| !compression.ends_with(".sig"))?;
         Some((without_last(rest, 2)?, arch))

@@ -5,15 +5,17 @@ use std::cmp::Ordering;
 use crate::family::relation::Comparison;
 use crate::family::version::{Evr, Number, take};
 
-pub(super) fn order(a: &str, b: &str) -> Ordering {
-    Evr::of(a).order(&Evr::of(b), part)
+pub(super) fn compare(a: &str, b: &str) -> Ordering {
+    Evr::of(a).compare(&Evr::of(b), compare_part)
 }
 
-pub(super) fn is_within(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-    version.is_some_and(|version| comparison.fits(Evr::of(version).order_but_missing_release(&Evr::of(bound), part)))
+pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+    version.is_some_and(|version| {
+        comparison.accepts(Evr::of(version).compare_ignoring_missing_release(&Evr::of(bound), compare_part))
+    })
 }
 
-fn part(a: &[u8], b: &[u8]) -> Ordering {
+fn compare_part(a: &[u8], b: &[u8]) -> Ordering {
     tokens(a).cmp(tokens(b))
 }
 
@@ -72,7 +74,7 @@ mod tests {
     #[test]
     fn versions_sort_in_pacman_order() {
         ascending(
-            order,
+            compare,
             &[
                 &["1.0a"],
                 &["1.0b"],
@@ -100,6 +102,6 @@ mod tests {
 
     #[test]
     fn release_is_ignored_when_one_side_omits_it() {
-        assert!(is_within(Some("1:1.2-3"), Equal, "1:1.2") && is_within(Some("1.3-1"), Greater, "1.2"));
+        assert!(satisfies(Some("1:1.2-3"), Equal, "1:1.2") && satisfies(Some("1.3-1"), Greater, "1.2"));
     }
 }

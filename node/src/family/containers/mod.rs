@@ -1,9 +1,9 @@
 //! Container images, as served by registries (OCI Distribution Specification). An image consists of blobs and a
 //! manifest that lists them. Both are addressed by digest. A tag is a mutable name for a manifest.
 
-use super::classify::{Found, is_word};
-use super::place::Place;
-use super::{Beginning, Class, Distribution, Rules};
+use super::classify::{PathMatch, is_word};
+use super::url_path::UrlPath;
+use super::{Class, Distribution, FamilyRules, MagicNumber};
 use crate::content::Digest;
 
 #[derive(Debug)]
@@ -11,7 +11,7 @@ pub(super) struct Containers;
 
 /// A parsed registry path of the form `/v2/REPOSITORY/KIND/REFERENCE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InRegistry<'p> {
+pub struct RegistryPath<'p> {
     pub repository: &'p str,
     pub kind: Kind,
     /// A digest, or a tag in the case of a manifest.
@@ -26,12 +26,12 @@ pub enum Kind {
     List,
 }
 
-impl<'p> InRegistry<'p> {
+impl<'p> RegistryPath<'p> {
     /// Maximum length of a manifest, in bytes. Registries apply the same limit to pushes.
     pub const MANIFEST_MAX: u64 = 4 * 1024 * 1024;
 
     /// Parses a path without a query string. Returns `None` if it is not a registry path.
-    pub fn at(path: &'p str) -> Option<Self> {
+    pub fn parse(path: &'p str) -> Option<Self> {
         let mut parts = path.strip_prefix("/v2/")?.rsplitn(3, '/');
         let (reference, kind, repository) = (parts.next()?, parts.next()?, parts.next()?);
         let kind = match kind {
@@ -50,7 +50,7 @@ impl<'p> InRegistry<'p> {
     }
 
     /// Returns whether the repository name has no namespace, like `alpine` as opposed to `library/alpine`.
-    pub fn is_of_one_part(&self) -> bool {
+    pub fn lacks_namespace(&self) -> bool {
         !self.repository.contains('/')
     }
 
@@ -60,13 +60,13 @@ impl<'p> InRegistry<'p> {
     }
 }
 
-impl Rules for Containers {
+impl FamilyRules for Containers {
     /// Manifests requested by tag are not cached by URL, because the `registries` module resolves the tag on each
     /// request.
-    fn classify(&self, place: &Place<'_>) -> Found {
-        place.folders().next().filter(|first| *first == "v2" && place.parameters().next().is_none())?;
+    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
+        place.dirs().next().filter(|first| *first == "v2" && place.parameters().next().is_none())?;
         let path = place.path();
-        let content = InRegistry::at(&path)?;
+        let content = RegistryPath::parse(&path)?;
         let class = match content.kind {
             Kind::Manifest => Class::ImmutableMetadata,
             Kind::Blob => Class::Package,
@@ -75,7 +75,7 @@ impl Rules for Containers {
         Some((class, Some(content.digest()?)))
     }
 
-    fn has_true_digests_in_names(&self) -> bool {
+    fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
@@ -83,7 +83,7 @@ impl Rules for Containers {
         None
     }
 
-    fn beginnings(&self) -> &'static [Beginning] {
+    fn magic_numbers(&self) -> &'static [MagicNumber] {
         &[]
     }
 

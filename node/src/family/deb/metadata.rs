@@ -4,28 +4,28 @@ use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
 use super::{Deb, packages, relation, release, version};
-use crate::family::listing::{Below, Listing, numbered, stem};
-use crate::family::relation::{Comparison, Need, Relation};
-use crate::family::{Metadata, Package, Signed};
+use crate::family::listing::{Listing, RepositoryDirs, release_number, stem};
+use crate::family::relation::{Comparison, Dependency, Relation};
+use crate::family::{Metadata, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
 impl Metadata for Deb {
-    fn letter(&self) -> u8 {
+    fn format_tag(&self) -> u8 {
         b'd'
     }
 
     /// Package paths are relative to the parent of `dists`, or in a flat repository to the directory of `Release`.
-    fn root<'u>(&self, folder: &'u str, name: &str) -> Option<Below<'u>> {
-        let packages = folder.rfind("/dists/").map(|at| &folder[..at]);
+    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+        let packages = dir.rfind("/dists/").map(|at| &dir[..at]);
         // `dists/SUITE/main/binary-amd64/Release` is not top-level metadata. It only describes the index next to it.
-        let is_part = packages.is_some()
-            && folder.rsplit('/').next().is_some_and(|it| it.starts_with("binary-") || it == "source");
+        let is_part =
+            packages.is_some() && dir.rsplit('/').next().is_some_and(|it| it.starts_with("binary-") || it == "source");
         (matches!(name, "InRelease" | "Release") && !is_part)
-            .then_some(Below { files: folder, packages: packages.unwrap_or(folder) })
+            .then_some(RepositoryDirs { files: dir, packages: packages.unwrap_or(dir) })
     }
 
     /// With `deb URL binary/`, a flat repository's index lists the file `a.deb` in its own directory as `binary/a.deb`.
-    fn may_name_from_above(&self) -> bool {
+    fn allows_paths_from_parent(&self) -> bool {
         true
     }
 
@@ -33,12 +33,12 @@ impl Metadata for Deb {
         Some(release::read)
     }
 
-    fn signature(&self, root: &str) -> Signed {
-        if root == "InRelease" { Signed::Within } else { Signed::Beside(".gpg") }
+    fn signature(&self, root: &str) -> SignatureLocation {
+        if root == "InRelease" { SignatureLocation::Inline } else { SignatureLocation::Detached(".gpg") }
     }
 
     /// apt requests `InRelease` first and falls back to `Release`, for which `Release.gpg` may be missing too.
-    fn read_without(&self, name: &str) -> Option<&'static str> {
+    fn fallback_root(&self, name: &str) -> Option<&'static str> {
         matches!(name, "InRelease" | "Release.gpg").then_some("Release")
     }
 
@@ -46,15 +46,15 @@ impl Metadata for Deb {
         packages::read(list, each)
     }
 
-    fn order(&self, a: &str, b: &str) -> Ordering {
-        version::order(a, b)
+    fn compare_versions(&self, a: &str, b: &str) -> Ordering {
+        version::compare(a, b)
     }
 
-    fn is_within(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-        version.is_some_and(|version| comparison.fits(version::order(version, bound)))
+    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+        version.is_some_and(|version| comparison.accepts(version::compare(version, bound)))
     }
 
-    fn needs<'t>(&self, text: &'t str) -> Vec<Need<'t>> {
+    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
         relation::needs(text)
     }
 
@@ -62,7 +62,7 @@ impl Metadata for Deb {
         relation::provided(text)
     }
 
-    fn is_for_all(&self, arch: &str) -> bool {
+    fn is_arch_independent(&self, arch: &str) -> bool {
         matches!(arch, "all" | "")
     }
 
@@ -70,7 +70,7 @@ impl Metadata for Deb {
         arch == "source"
     }
 
-    fn machine(&self, arch: &'static str) -> &'static str {
+    fn arch_name(&self, arch: &'static str) -> &'static str {
         match arch {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
@@ -83,7 +83,7 @@ impl Metadata for Deb {
         &[&["InRelease", "Release"]]
     }
 
-    fn usual_places(&self) -> &'static [&'static [&'static str]] {
+    fn usual_layouts(&self) -> &'static [&'static [&'static str]] {
         &[
             &[
                 "dists/stable/InRelease",
@@ -98,9 +98,9 @@ impl Metadata for Deb {
 
     /// Ubuntu's release names are in alphabetical order. A suite such as `noble-updates` is part of a release and does
     /// not count.
-    fn is_release(&self, folder: &str) -> bool {
-        folder.bytes().all(|b| b.is_ascii_lowercase())
-            && !matches!(folder, "devel" | "experimental" | "sid" | "testing" | "unstable")
+    fn is_release(&self, dir: &str) -> bool {
+        dir.bytes().all(|b| b.is_ascii_lowercase())
+            && !matches!(dir, "devel" | "experimental" | "sid" | "testing" | "unstable")
     }
 
     fn likely_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
@@ -108,16 +108,16 @@ impl Metadata for Deb {
     }
 
     fn is_read_by(&self, machine: &str, path: &str) -> bool {
-        let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let is_anothers = folder.rsplit_once("/binary-").is_some_and(|(_, of)| of != machine && of != "all");
-        !is_anothers && !name.starts_with("Sources") && !folder.contains("/debian-installer/")
+        let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+        let is_anothers = dir.rsplit_once("/binary-").is_some_and(|(_, of)| of != machine && of != "all");
+        !is_anothers && !name.starts_with("Sources") && !dir.contains("/debian-installer/")
     }
 
     /// Returns the suite name up to the first hyphen, such as `bookworm` for `dists/bookworm-updates`.
-    fn release(&self, folders: &[&str]) -> Option<String> {
-        match folders.iter().position(|folder| *folder == "dists") {
-            Some(at) => folders.get(at + 1).map(|suite| stem(suite)),
-            None => numbered(folders),
+    fn release(&self, dirs: &[&str]) -> Option<String> {
+        match dirs.iter().position(|dir| *dir == "dists") {
+            Some(at) => dirs.get(at + 1).map(|suite| stem(suite)),
+            None => release_number(dirs),
         }
     }
 

@@ -6,18 +6,18 @@ mod relation;
 mod release;
 mod version;
 
-use super::called::{begins_with_digit, has_digit};
-use super::classify::{Found, Installer, before, is_word};
+use super::classify::{Installer, PathMatch, is_word, strip_ending};
 use super::images::is_arch;
-use super::place::Place;
-use super::{Beginning, Class, Client, Distribution, Rules};
+use super::naming::{begins_with_digit, has_digit};
+use super::url_path::UrlPath;
+use super::{Class, Client, Distribution, FamilyRules, MagicNumber};
 use crate::content::{Algorithm, Digest};
 
 #[derive(Debug)]
 pub(super) struct Deb;
 
 /// The file extensions of binary packages.
-const ENDINGS: [&str; 3] = [".deb", ".udeb", ".ddeb"];
+const EXTENSIONS: [&str; 3] = [".deb", ".udeb", ".ddeb"];
 
 const CLIENTS: [Client; 1] = [Client {
     name: "apt",
@@ -25,25 +25,25 @@ const CLIENTS: [Client; 1] = [Client {
     agents: &["Debian APT-", "apt"],
     needs_keep_alive: false,
     falls_back: true,
-    by_hand: "# /etc/apt/apt.conf.d/30imirror\nAcquire::http::Proxy \"http://{node}\";\n\
+    manual_setup: "# /etc/apt/apt.conf.d/30imirror\nAcquire::http::Proxy \"http://{node}\";\n\
               # Repositories over https: write http://HTTPS///HOST/PATH instead of https://HOST/PATH in the sources.\n",
     script: include_str!("apt.sh"),
     programs: &[("apt.pl", include_str!("apt.pl"))],
 }];
 
-impl Rules for Deb {
-    fn classify(&self, place: &Place<'_>) -> Found {
+impl FamilyRules for Deb {
+    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         if place.grandparent == "by-hash" {
             return by_hash(&place.parent, &place.name).map(|digest| (Class::ImmutableMetadata, Some(digest)));
         }
-        let package = ENDINGS.iter().any(|ending| before(&place.name, ending).is_some());
+        let package = EXTENSIONS.iter().any(|ending| strip_ending(&place.name, ending).is_some());
         if package || is_source(place) {
             return Some((Class::Package, None));
         }
         is_index(place).then_some((Class::MutableMetadata, None))
     }
 
-    fn has_true_digests_in_names(&self) -> bool {
+    fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
@@ -52,8 +52,8 @@ impl Rules for Deb {
         Some(parts.get(1).is_some_and(|part| begins_with_digit(part) || parts.len() > 2 && has_digit(part)))
     }
 
-    fn beginnings(&self) -> &'static [Beginning] {
-        &[(&ENDINGS, &[b"!<arch>\n"])]
+    fn magic_numbers(&self) -> &'static [MagicNumber] {
+        &[(&EXTENSIONS, &[b"!<arch>\n"])]
     }
 
     fn distribution(&self) -> Option<&'static dyn Distribution> {
@@ -63,38 +63,38 @@ impl Rules for Deb {
 
 impl Distribution for Deb {
     /// Recognises Debian installer images and netboot trees, and the boot files of Ubuntu and of live systems.
-    fn installs(&self, place: &Place<'_>) -> Option<Installer> {
-        let (name, folders) = (place.name.as_ref(), place.folders().collect::<Vec<_>>());
-        let is_root = || before(name, ".squashfs").is_some();
+    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer> {
+        let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
+        let is_root = || strip_ending(name, ".squashfs").is_some();
         let is_kernel = || ["vmlinuz", "initrd"].iter().any(|kind| name.starts_with(kind));
         // Match paths such as `installer-amd64/current/images/…`.
         let of_installer = |three: &[&str]| {
             let arch = three[0].strip_prefix("installer-");
             arch.is_some_and(is_arch) && matches!(three[2], "images" | "legacy-images")
         };
-        if let Some(at) = folders.windows(3).position(of_installer) {
-            return Some(Installer { list: Some(("SHA256SUMS", folders.len() - at - 3)) });
+        if let Some(at) = dirs.windows(3).position(of_installer) {
+            return Some(Installer { list: Some(("SHA256SUMS", dirs.len() - at - 3)) });
         }
-        let found = match &*folders {
+        let found = match &*dirs {
             [.., "casper"] => {
                 is_kernel() || is_root() || matches!(name, "hwe-vmlinuz" | "hwe-initrd" | "install-sources.yaml")
             }
             [.., "live"] => is_kernel() || is_root(),
             [.., "install.amd" | "install.a64"] => is_kernel(),
             // Match paths such as `netboot/amd64/linux` and `netboot/debian-installer/amd64/pxelinux.cfg/default`.
-            _ => folders
+            _ => dirs
                 .windows(2)
                 .any(|pair| matches!(pair[0], "netboot" | "debian-installer" | "ubuntu-installer") && is_arch(pair[1])),
         };
         found.then_some(Installer { list: None })
     }
 
-    fn idle_parameter(&self, _: &Place<'_>) -> Option<&'static str> {
+    fn ignored_parameter(&self, _: &UrlPath<'_>) -> Option<&'static str> {
         None
     }
 
     /// Extracts the name and architecture from `NAME_VERSION_ARCH.deb`.
-    fn called<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
+    fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (name, rest) = stem(file)?.split_once('_')?;
         Some((name, rest.split_once('_')?.1))
     }
@@ -123,7 +123,7 @@ impl Distribution for Deb {
 
 /// Strips the package extension from a file name. Returns `None` if the file is not a binary package.
 fn stem(file: &str) -> Option<&str> {
-    ENDINGS.iter().find_map(|ending| file.strip_suffix(ending))
+    EXTENSIONS.iter().find_map(|ending| file.strip_suffix(ending))
 }
 
 fn by_hash(algorithm: &str, name: &str) -> Option<Digest> {
@@ -140,18 +140,18 @@ fn by_hash(algorithm: &str, name: &str) -> Option<Digest> {
 /// Recognises the files of a source package, named `NAME_VERSION…` (deb-src-control(5), dpkg-source(1)): the `.dsc`,
 /// the original tarballs and their signatures, and Debian's changes. The tarball of a native package is named like many
 /// unrelated tarballs, so it matches only under a `pool` directory.
-fn is_source(place: &Place<'_>) -> bool {
+fn is_source(place: &UrlPath<'_>) -> bool {
     let name = place.name.strip_suffix(".asc").unwrap_or(&place.name);
     let Some((_, rest)) = name.split_once('_').filter(|(package, _)| is_word(package, "+-.")) else {
         return false;
     };
-    if let Some(version) = before(rest, ".dsc").or(before(rest, ".diff.gz")) {
+    if let Some(version) = strip_ending(rest, ".dsc").or(strip_ending(rest, ".diff.gz")) {
         return is_version(version);
     }
     let Some((stem, _)) = rest.rsplit_once(".tar.").filter(|(_, kind)| COMPRESSIONS.contains(kind)) else {
         return false;
     };
-    if let Some(version) = before(stem, ".debian") {
+    if let Some(version) = strip_ending(stem, ".debian") {
         return is_version(version);
     }
     match stem.rsplit_once(".orig") {
@@ -159,7 +159,7 @@ fn is_source(place: &Place<'_>) -> bool {
         Some((version, component)) => {
             is_version(version) && component.strip_prefix('-').is_some_and(|component| is_word(component, "-"))
         }
-        None => is_version(stem) && place.folders().any(|folder| folder == "pool"),
+        None => is_version(stem) && place.dirs().any(|dir| dir == "pool"),
     }
 }
 
@@ -170,7 +170,7 @@ fn is_version(text: &str) -> bool {
 
 /// Recognises repository metadata. `Release` files and package indexes match in any directory, because flat
 /// repositories have no fixed layout. Other metadata matches only in its standard directory.
-fn is_index(place: &Place<'_>) -> bool {
+fn is_index(place: &UrlPath<'_>) -> bool {
     let name = place.name.as_ref();
     if matches!(name, "InRelease" | "Release" | "Release.gpg") {
         return true;
@@ -184,14 +184,14 @@ fn is_index(place: &Place<'_>) -> bool {
             "i18n" => name == "Index" || is_translation(stem),
             "dep11" => is_appstream(stem),
             "cnf" => stem.strip_prefix("Commands-").is_some_and(|arch| is_word(arch, "-")),
-            _ => is_contents(stem) && place.folders().any(|folder| folder == "dists"),
+            _ => is_contents(stem) && place.dirs().any(|dir| dir == "dists"),
         }
 }
 
 const COMPRESSIONS: [&str; 6] = ["gz", "xz", "bz2", "zst", "lzma", "lz4"];
 
 fn uncompressed(name: &str) -> &str {
-    COMPRESSIONS.iter().find_map(|kind| before(name, kind)?.strip_suffix('.')).unwrap_or(name)
+    COMPRESSIONS.iter().find_map(|kind| strip_ending(name, kind)?.strip_suffix('.')).unwrap_or(name)
 }
 
 fn is_list(stem: &str) -> bool {
@@ -209,7 +209,7 @@ fn is_translation(stem: &str) -> bool {
 /// Recognises AppStream files such as `Components-amd64.yml`, `icons-64x64@2.tar` and `CID-Index-amd64.json`.
 fn is_appstream(stem: &str) -> bool {
     let named = |first: &str, last: &str| {
-        stem.strip_prefix(first).and_then(|rest| before(rest, last)).is_some_and(|what| is_word(what, "-@"))
+        stem.strip_prefix(first).and_then(|rest| strip_ending(rest, last)).is_some_and(|what| is_word(what, "-@"))
     };
     named("Components-", ".yml") || named("icons-", ".tar") || named("CID-Index-", ".json")
 }
@@ -217,5 +217,5 @@ fn is_appstream(stem: &str) -> bool {
 /// Recognises pdiff files such as `Index`, `2024-01-31-2013.12.gz` and `T-2024-01-31-2013.12-F-2024-01-25-0205.10.gz`.
 fn is_patch(name: &str) -> bool {
     let dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_word(stem, "-.");
-    name == "Index" || before(name, ".gz").is_some_and(dated)
+    name == "Index" || strip_ending(name, ".gz").is_some_and(dated)
 }

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, VALUE_MAX, bad, checked, checked_path};
+use crate::family::package::{Package, Relations, VALUE_MAX, checked, checked_path, invalid_data};
 
 /// Maximum size of a field, including its continuation lines, in bytes.
 const FIELD_MAX: usize = 4 * 1024 * 1024;
@@ -49,7 +49,7 @@ const WANTED: [&str; 18] = [
 pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     paragraphs(input, &WANTED, |fields| match (fields.get("filename"), fields.get("directory")) {
         (Some(path), _) => package(fields, path, each),
-        (None, Some(folder)) => source(fields, folder, each),
+        (None, Some(dir)) => source(fields, dir, each),
         (None, None) => Ok(()),
     })
 }
@@ -78,19 +78,19 @@ fn package(fields: &Fields<'_>, path: &str, each: &mut dyn FnMut(Package) -> io:
     })
 }
 
-fn source(fields: &Fields<'_>, folder: &str, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+fn source(fields: &Fields<'_>, dir: &str, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let listed = FILES.iter().find_map(|(name, algorithm)| Some((fields.get(name)?, algorithm)));
     let Some((files, algorithm)) = listed else { return Ok(()) };
     for line in files.lines().filter(|line| !line.trim().is_empty()) {
         let mut words = line.split_ascii_whitespace();
-        let promise = words
+        let checksum = words
             .next()
             .zip(words.next())
             .and_then(|(digest, size)| Some((Digest::from_hex(*algorithm, digest)?, size.parse().ok()?)));
-        let (Some((digest, size)), Some(name)) = (promise, words.next()) else {
-            return Err(bad(format!("the line {line:?} is not a valid file entry")));
+        let (Some((digest, size)), Some(name)) = (checksum, words.next()) else {
+            return Err(invalid_data(format!("the line {line:?} is not a valid file entry")));
         };
-        let Ok(path) = checked_path(checked(&format!("{folder}/{name}"))?) else { continue };
+        let Ok(path) = checked_path(checked(&format!("{dir}/{name}"))?) else { continue };
         each(Package {
             path,
             name: checked(fields.get("package").unwrap_or_default())?.to_owned(),
@@ -136,7 +136,7 @@ pub(super) fn paragraphs(
         let read = input.by_ref().take(FIELD_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
         if read == FIELD_MAX {
-            return Err(bad(format!("line {number} is not terminated")));
+            return Err(invalid_data(format!("line {number} is not terminated")));
         }
         let text = line.trim_ascii_end();
         if text.is_empty() && is_inside {
@@ -154,22 +154,27 @@ pub(super) fn paragraphs(
                     if is_inside {
                         continue;
                     }
-                    return Err(bad(format!("line {number} is a continuation line without a preceding field")));
+                    return Err(invalid_data(format!(
+                        "line {number} is a continuation line without a preceding field"
+                    )));
                 };
                 if value.len() + rest.len() >= FIELD_MAX {
-                    return Err(bad(format!("the field at line {number} is not terminated")));
+                    return Err(invalid_data(format!("the field at line {number} is not terminated")));
                 }
                 value.push('\n');
-                value.push_str(std::str::from_utf8(rest).map_err(|_| bad(format!("line {number} is not UTF-8")))?);
+                value.push_str(
+                    std::str::from_utf8(rest).map_err(|_| invalid_data(format!("line {number} is not UTF-8")))?,
+                );
             }
             _ => {
                 let colon = text.iter().position(|b| *b == b':').filter(|colon| (1..VALUE_MAX).contains(colon));
-                let colon = colon.ok_or_else(|| bad(format!("line {number} is not a valid field")))?;
+                let colon = colon.ok_or_else(|| invalid_data(format!("line {number} is not a valid field")))?;
                 let (name, value) = (&text[..colon], text[colon + 1..].trim_ascii());
                 is_inside = true;
                 current = wanted.iter().position(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));
                 if let Some(index) = current {
-                    let value = std::str::from_utf8(value).map_err(|_| bad(format!("line {number} is not UTF-8")))?;
+                    let value =
+                        std::str::from_utf8(value).map_err(|_| invalid_data(format!("line {number} is not UTF-8")))?;
                     fields.values[index] = Some(value.to_owned());
                 }
             }

@@ -1,10 +1,10 @@
 //! Parses Debian package relationships such as `a (>= 1), b:any | c` (deb-control(5)).
 
-use crate::family::relation::{Comparison, Need, Relation};
+use crate::family::relation::{Comparison, Dependency, Relation};
 
-pub(super) fn needs(text: &str) -> Vec<Need<'_>> {
+pub(super) fn needs(text: &str) -> Vec<Dependency<'_>> {
     let need = |text| -> Vec<Relation<'_>> { str::split(text, '|').filter_map(relation).collect() };
-    let needs = text.split(',').map(|text| Need { any_of: need(text), is_optional: false });
+    let needs = text.split(',').map(|text| Dependency { any_of: need(text), is_optional: false });
     needs.filter(|need| !need.any_of.is_empty()).collect()
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use super::packages::paragraphs;
 use crate::content::{Algorithm, Digest};
 use crate::family::listing::{Listing, signed_text};
-use crate::family::package::{Promise, bad, shortest};
+use crate::family::package::{ExpectedChecksum, invalid_data, normalise};
 
 pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
     const DIGESTS: [(&str, Algorithm); 4] = [
@@ -18,28 +18,28 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
     let mut seen = 0;
     paragraphs(signed_text(bytes)?, &["date", "acquire-by-hash", "sha256", "sha512", "sha1", "md5sum"], |fields| {
         seen += 1;
-        listing.made = listing.made.or_else(|| date(fields.get("date")?));
+        listing.published = listing.published.or_else(|| date(fields.get("date")?));
         listing.by_hash |= fields.get("acquire-by-hash").is_some_and(|value| value.eq_ignore_ascii_case("yes"));
         let Some((files, by)) = DIGESTS.iter().find_map(|(name, by)| Some((fields.get(name)?, *by))) else {
             return Ok(());
         };
         for line in files.lines().filter(|line| !line.trim().is_empty()) {
             let mut words = line.split_ascii_whitespace();
-            let promise = words.next().zip(words.next()).and_then(|(digest, size)| {
-                Some(Promise { digest: Digest::from_hex(by, digest)?, size: Some(size.parse().ok()?) })
+            let checksum = words.next().zip(words.next()).and_then(|(digest, size)| {
+                Some(ExpectedChecksum { digest: Digest::from_hex(by, digest)?, size: Some(size.parse().ok()?) })
             });
-            let (Some(promise), Some(path)) = (promise, words.next()) else {
-                return Err(bad(format!("the line {line:?} is not a valid file entry")));
+            let (Some(checksum), Some(path)) = (checksum, words.next()) else {
+                return Err(invalid_data(format!("the line {line:?} is not a valid file entry")));
             };
             // Skip the installer's `SHA256SUMS`, which is top-level metadata itself: clients request it without reading
             // `Release`. Also skip an entry for `Release` itself. `apt-ftparchive release . > Release` creates one,
             // with the digest of the half-written file.
-            let path = shortest(path);
+            let path = normalise(path);
             if path.ends_with("SUMS") || matches!(&*path, "Release" | "InRelease" | "Release.gpg") {
                 continue;
             }
             let is_list = is_list(&path);
-            listing.add(path, promise, is_list)?;
+            listing.add(path, checksum, is_list)?;
         }
         // Clients can request a package index by any of its digests, so record the other algorithms too.
         for (name, by) in DIGESTS.iter().filter(|(_, other)| *other != by) {
@@ -48,9 +48,9 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
                 if let [digest, _, path] = words[..]
                     && is_list(path)
                     && let Some(digest) = Digest::from_hex(*by, digest)
-                    && let Some(promise) = listing.files.get(&shortest(path))
+                    && let Some(checksum) = listing.files.get(&normalise(path))
                 {
-                    listing.same.insert(digest, promise.digest.clone());
+                    listing.same.insert(digest, checksum.digest.clone());
                 }
             }
         }
@@ -58,7 +58,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
     })?;
     match (seen, listing.files.is_empty()) {
         (1, false) => Ok(listing),
-        _ => Err(bad("not a valid Release file")),
+        _ => Err(invalid_data("not a valid Release file")),
     }
 }
 

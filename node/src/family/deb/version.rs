@@ -5,18 +5,18 @@ use std::cmp::Ordering;
 use crate::family::version::{Evr, Number, take};
 
 /// Compares two versions. A missing revision is treated as `0`.
-pub(super) fn order(a: &str, b: &str) -> Ordering {
+pub(super) fn compare(a: &str, b: &str) -> Ordering {
     let [a, b] = [a, b].map(|text| {
         let mut evr = Evr::of(text);
         evr.release = evr.release.or(Some(b""));
         evr
     });
-    a.order(&b, part)
+    a.compare(&b, compare_part)
 }
 
 /// Compares alternating runs of non-digits and digits. Among non-digits, a tilde sorts before the end of the run, and
 /// letters sort before all other characters.
-fn part(mut a: &[u8], mut b: &[u8]) -> Ordering {
+fn compare_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
     fn words(text: &[u8]) -> impl Iterator<Item = (u8, u8)> {
         let rank = |b: &u8| match b {
             b'~' => (0, 0),
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn versions_sort_in_dpkg_order() {
         ascending(
-            order,
+            compare,
             &[
                 &["0~~"],
                 &["0~~a"],
@@ -76,6 +76,6 @@ mod tests {
             ],
         );
         // Letters sort before `+` and `.`, unlike in ASCII order.
-        ascending(order, &[&["1.2~"], &["1.2"], &["1.2Z+"], &["1.2a"], &["1.2+"], &["1.2."]]);
+        ascending(compare, &[&["1.2~"], &["1.2"], &["1.2Z+"], &["1.2a"], &["1.2+"], &["1.2."]]);
     }
 }

@@ -9,27 +9,27 @@ use std::collections::BTreeMap;
 use std::io;
 
 use crate::content::{Digest, Url};
-use crate::family::package::{algorithm, bad, checked_path};
-use crate::family::{Promise, classify};
+use crate::family::package::{algorithm, checked_path, invalid_data};
+use crate::family::{ExpectedChecksum, classify};
 
 /// Expected checksums, keyed by path relative to the directory of the checksum file.
-type Files = BTreeMap<String, Promise>;
+type Files = BTreeMap<String, ExpectedChecksum>;
 
 /// Parses the `[checksums]` section of `.treeinfo`, which is an INI file.
 pub(crate) fn treeinfo(text: &str) -> io::Result<Files> {
     let (mut files, mut section) = (Files::new(), None);
     for line in lines(text) {
         if let Some(head) = line.strip_prefix('[') {
-            section = Some(head.strip_suffix(']').ok_or_else(|| strange(line))?);
+            section = Some(head.strip_suffix(']').ok_or_else(|| invalid_line(line))?);
         } else if section == Some("checksums") {
             let value = line.split_once('=').and_then(|(path, value)| {
                 let (by, hex) = value.trim().split_once(':')?;
                 Some((path.trim(), Digest::from_hex(algorithm(by)?, hex)?))
             });
-            let (path, digest) = value.ok_or_else(|| strange(line))?;
+            let (path, digest) = value.ok_or_else(|| invalid_line(line))?;
             add(&mut files, path, digest)?;
         } else if section.is_none() {
-            return Err(strange(line));
+            return Err(invalid_line(line));
         }
     }
     Ok(files)
@@ -39,7 +39,7 @@ pub(crate) fn treeinfo(text: &str) -> io::Result<Files> {
 pub(crate) fn sums(text: &str) -> io::Result<Files> {
     let mut files = Files::new();
     for line in lines(text) {
-        let (digest, path) = by_gnu(line).or_else(|| by_bsd(line)).ok_or_else(|| strange(line))?;
+        let (digest, path) = parse_gnu_line(line).or_else(|| parse_bsd_line(line)).ok_or_else(|| invalid_line(line))?;
         add(&mut files, path, digest)?;
     }
     Ok(files)
@@ -51,13 +51,13 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Parses a line in GNU format: `DIGEST  NAME` or `DIGEST *NAME`.
-fn by_gnu(line: &str) -> Option<(Digest, &str)> {
+fn parse_gnu_line(line: &str) -> Option<(Digest, &str)> {
     let (hex, name) = line.split_once(' ')?;
-    Some((Digest::by_length(hex)?, name.strip_prefix([' ', '*'])?))
+    Some((Digest::from_hex_by_length(hex)?, name.strip_prefix([' ', '*'])?))
 }
 
 /// Parses a line in BSD format: `SHA256 (NAME) = DIGEST`.
-fn by_bsd(line: &str) -> Option<(Digest, &str)> {
+fn parse_bsd_line(line: &str) -> Option<(Digest, &str)> {
     let (by, rest) = line.split_once(" (")?;
     let (name, hex) = rest.rsplit_once(") = ")?;
     Some((Digest::from_hex(algorithm(&by.to_ascii_lowercase())?, hex)?, name))
@@ -66,17 +66,17 @@ fn by_bsd(line: &str) -> Option<(Digest, &str)> {
 fn add(files: &mut Files, path: &str, digest: Digest) -> io::Result<()> {
     let path = checked_path(path)?;
     let named = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify(&url));
-    let is_anothers = named.is_ok_and(|named| named.class.is_ours() && !named.is_installer);
+    let is_anothers = named.is_ok_and(|named| named.class.is_repository_content() && !named.is_installer);
     // A file can be listed with several digests. Keep the first strong one.
     let is_known = files.get(&path).is_some_and(|known| known.digest.content_key().is_some());
     if !is_anothers && !is_known {
-        files.insert(path, Promise { digest, size: None });
+        files.insert(path, ExpectedChecksum { digest, size: None });
     }
     Ok(())
 }
 
-fn strange(line: &str) -> io::Error {
-    bad(format!("the line {:?} contains no digest", line.chars().take(80).collect::<String>()))
+fn invalid_line(line: &str) -> io::Error {
+    invalid_data(format!("the line {:?} contains no digest", line.chars().take(80).collect::<String>()))
 }
 
 #[cfg(test)]
@@ -87,7 +87,7 @@ mod tests {
 
     /// Returns each listed path with its digest algorithm, or `None` if parsing failed.
     fn promised(files: io::Result<Files>) -> Option<Vec<(String, &'static str)>> {
-        let names = files.ok()?.into_iter().map(|(path, promise)| (path, promise.digest.algorithm().name()));
+        let names = files.ok()?.into_iter().map(|(path, checksum)| (path, checksum.digest.algorithm().name()));
         Some(names.collect())
     }
 

@@ -3,8 +3,8 @@
 
 pub(crate) mod digests;
 
-use super::classify::{Installer, before};
-use super::place::Place;
+use super::classify::{Installer, strip_ending};
+use super::url_path::UrlPath;
 
 /// The CPU architecture names used in installation trees and image file names.
 const ARCHES: [&str; 23] = [
@@ -33,33 +33,33 @@ const ARCHES: [&str; 23] = [
     "64bit",
 ];
 
-pub(super) fn is_arch(folder: &str) -> bool {
-    ARCHES.contains(&folder)
+pub(super) fn is_arch(dir: &str) -> bool {
+    ARCHES.contains(&dir)
 }
 
 /// Recognises `SHA256SUMS` and similar checksum files.
-pub(super) fn is_list(place: &Place<'_>) -> bool {
+pub(super) fn is_checksum_file(place: &UrlPath<'_>) -> bool {
     let name = place.name.as_ref();
     let of_one = || {
         let endings = [".sha256", ".sha512", ".sha256sum", ".sha512sum", ".SHA256SUM", ".SHA512SUM", ".CHECKSUM"];
-        endings.iter().find_map(|ending| before(name, ending)).is_some_and(is_image)
+        endings.iter().find_map(|ending| strip_ending(name, ending)).is_some_and(is_image)
     };
     match name {
         "SHA256SUMS" | "SHA512SUMS" | "CHECKSUM" | "CHECKSUMS" => true,
         "sha256sums.txt" => place.grandparent == "iso",
         "airootfs.sha512" => true,
-        _ => before(name, "-CHECKSUM").is_some() || of_one(),
+        _ => strip_ending(name, "-CHECKSUM").is_some() || of_one(),
     }
 }
 
 /// Recognises the optional detached signature of an image or a checksum file.
-pub(super) fn is_signature(place: &Place<'_>) -> bool {
+pub(super) fn is_signature(place: &UrlPath<'_>) -> bool {
     let endings = [".asc", ".gpg", ".sig", ".sign"];
-    let Some(signed) = endings.iter().find_map(|ending| before(&place.name, ending)) else { return false };
-    is_image(signed) || is_list(&place.named(signed))
+    let Some(signed) = endings.iter().find_map(|ending| strip_ending(&place.name, ending)) else { return false };
+    is_image(signed) || is_checksum_file(&place.sibling(signed))
 }
 
-pub(super) fn installs(place: &Place<'_>) -> Option<Installer> {
+pub(super) fn installer(place: &UrlPath<'_>) -> Option<Installer> {
     is_image(&place.name).then_some(Installer { list: Some(("SHA256SUMS", 0)) })
 }
 
@@ -67,18 +67,19 @@ pub(super) fn installs(place: &Place<'_>) -> Option<Installer> {
 /// files.
 fn is_image(name: &str) -> bool {
     let is_disk = || {
-        let stem = [".xz", ".gz", ".zst", ".bz2"].iter().find_map(|ending| before(name, ending)).unwrap_or(name);
-        [".img", ".raw", ".qcow2", ".squashfs"].iter().any(|ending| before(stem, ending).is_some())
+        let stem = [".xz", ".gz", ".zst", ".bz2"].iter().find_map(|ending| strip_ending(name, ending)).unwrap_or(name);
+        [".img", ".raw", ".qcow2", ".squashfs"].iter().any(|ending| strip_ending(stem, ending).is_some())
     };
     let is_archive = || {
-        let stem = [".tar.gz", ".tar.xz", ".tar.zst"].iter().find_map(|ending| before(name, ending));
+        let stem = [".tar.gz", ".tar.xz", ".tar.zst"].iter().find_map(|ending| strip_ending(name, ending));
         let kinds = ["netboot", "cloud", "minirootfs", "bootstrap"];
         stem.is_some_and(|stem| kinds.iter().any(|kind| stem.contains(kind)))
     };
-    names_arch(name) && (before(name, ".iso").is_some() || is_disk() || is_archive() || name.contains("-live-kernel"))
+    contains_arch(name)
+        && (strip_ending(name, ".iso").is_some() || is_disk() || is_archive() || name.contains("-live-kernel"))
 }
 
-fn names_arch(name: &str) -> bool {
+fn contains_arch(name: &str) -> bool {
     let is_apart = |rest: Option<char>| rest.is_none_or(|c| !c.is_ascii_alphanumeric());
     let stands_in = |arch: &&str| {
         name.match_indices(*arch)

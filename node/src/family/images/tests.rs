@@ -1,5 +1,5 @@
 use crate::content::Url;
-use crate::family::{Class, Family, classify, digest_list, lists_digests};
+use crate::family::{Class, Family, checksum_file_url, classify, is_checksum_file};
 use Family::*;
 
 fn url(path: &str) -> Url {
@@ -189,7 +189,7 @@ fn installer_files_are_recognised_with_their_checksum_file() {
             (Class::Package, *family, true, None),
             "{path}"
         );
-        assert_eq!(digest_list(&url(path)), list.map(url), "{path}");
+        assert_eq!(checksum_file_url(&url(path)), list.map(url), "{path}");
     }
 }
 
@@ -198,7 +198,7 @@ fn checksum_files_and_signatures_are_mutable_metadata() {
     for (path, is_list) in LISTS.iter().map(|path| (path, true)).chain(METADATA.iter().map(|path| (path, false))) {
         let got = classify(&url(path));
         assert_eq!((got.class, got.is_installer), (Class::MutableMetadata, false), "{path}");
-        assert_eq!((lists_digests(&url(path)), digest_list(&url(path))), (is_list, None), "{path}");
+        assert_eq!((is_checksum_file(&url(path)), checksum_file_url(&url(path))), (is_list, None), "{path}");
     }
 }
 
@@ -206,6 +206,6 @@ fn checksum_files_and_signatures_are_mutable_metadata() {
 fn lookalike_paths_are_not_installer_files() {
     for path in NOT_OURS {
         assert_eq!(classify(&url(path)).class, Class::Other, "{path}");
-        assert_eq!((lists_digests(&url(path)), digest_list(&url(path))), (false, None), "{path}");
+        assert_eq!((is_checksum_file(&url(path)), checksum_file_url(&url(path))), (false, None), "{path}");
     }
 }

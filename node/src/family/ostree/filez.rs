@@ -27,7 +27,7 @@ const PIECE: usize = 32 * 1024;
 
 /// A streaming hasher for `.filez` objects.
 #[derive(Default)]
-pub(crate) struct Unpacked {
+pub(crate) struct FilezHasher {
     sha256: Sha256,
     /// The bytes received so far that precede the compressed content.
     head: Vec<u8>,
@@ -44,7 +44,7 @@ struct Content {
     has_ended: bool,
 }
 
-impl Unpacked {
+impl FilezHasher {
     pub(crate) fn update(&mut self, mut bytes: &[u8]) {
         while !self.is_broken && !bytes.is_empty() {
             bytes = match &mut self.content {
@@ -151,7 +151,7 @@ mod tests {
 
     /// Feeds `filez` to the hasher in chunks of `piece` bytes and returns the checksum in hexadecimal.
     fn name(filez: &[u8], piece: usize) -> Option<String> {
-        let mut unpacked = Unpacked::default();
+        let mut unpacked = FilezHasher::default();
         filez.chunks(piece).for_each(|bytes| unpacked.update(bytes));
         Some(unpacked.finish()?.iter().map(|byte| format!("{byte:02x}")).collect())
     }

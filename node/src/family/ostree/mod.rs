@@ -4,18 +4,18 @@
 
 mod filez;
 
-use super::classify::{Found, before};
-use super::place::Place;
-use super::{Beginning, Class, Distribution, Rules};
+use super::classify::{PathMatch, strip_ending};
+use super::url_path::UrlPath;
+use super::{Class, Distribution, FamilyRules, MagicNumber};
 use crate::content::{Algorithm, Digest};
 
-pub(crate) use filez::Unpacked;
+pub(crate) use filez::FilezHasher;
 
 #[derive(Debug)]
 pub(super) struct Ostree;
 
-impl Rules for Ostree {
-    fn classify(&self, place: &Place<'_>) -> Found {
+impl FamilyRules for Ostree {
+    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         if place.parameters().next().is_some() {
             return None;
         }
@@ -23,14 +23,14 @@ impl Rules for Ostree {
             "objects" => object(&place.parent, &place.name),
             // Match a static delta part, `deltas/XX/REST/0`. The server can regenerate it under the same name.
             _ => {
-                let folders: Vec<&str> = place.folders().collect();
-                let is_delta = matches!(folders[..], [.., "deltas", first, _] if first.len() == 2);
+                let dirs: Vec<&str> = place.dirs().collect();
+                let is_delta = matches!(dirs[..], [.., "deltas", first, _] if first.len() == 2);
                 (is_delta && is_number(&place.name)).then_some((Class::Package, None))
             }
         }
     }
 
-    fn has_true_digests_in_names(&self) -> bool {
+    fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
@@ -39,7 +39,7 @@ impl Rules for Ostree {
         is_number(file).then_some(false)
     }
 
-    fn beginnings(&self) -> &'static [Beginning] {
+    fn magic_numbers(&self) -> &'static [MagicNumber] {
         &[]
     }
 
@@ -49,13 +49,13 @@ impl Rules for Ostree {
 }
 
 /// Classifies `objects/XX/REST.KIND`. The name is the SHA-256 of the file, or of the decompressed content for `.filez`.
-fn object(first: &str, name: &str) -> Found {
+fn object(first: &str, name: &str) -> PathMatch {
     let digest =
         |algorithm, rest: &str| Digest::from_hex(algorithm, &format!("{first}{rest}")).filter(|_| first.len() == 2);
-    if let Some(rest) = before(name, ".filez") {
+    if let Some(rest) = strip_ending(name, ".filez") {
         return Some((Class::Package, Some(digest(Algorithm::OstreeFile, rest)?)));
     }
-    let rest = [".commit", ".dirtree", ".dirmeta"].iter().find_map(|kind| before(name, kind))?;
+    let rest = [".commit", ".dirtree", ".dirmeta"].iter().find_map(|kind| strip_ending(name, kind))?;
     Some((Class::ImmutableMetadata, Some(digest(Algorithm::Sha256, rest)?)))
 }
 
@@ -81,7 +81,7 @@ mod tests {
         let classified = |path: &str| {
             let url = Url::parse(&format!("https://example.org/repo/{}", path.replace("REST", rest))).unwrap();
             let classified = classify(&url);
-            assert_eq!(classified.family, classified.class.is_ours().then_some(Family::Ostree), "{path}");
+            assert_eq!(classified.family, classified.class.is_repository_content().then_some(Family::Ostree), "{path}");
             (classified.class, classified.digest.map(|digest| digest.to_string()))
         };
         let named = |algorithm: &str| Some(format!("{algorithm}:ef{rest}"));

@@ -1,31 +1,31 @@
 //! Python packages. Wheels are recognised by their file names. Source archives are recognised only in PyPI's directory
 //! layout.
 
-use super::classify::{Found, before};
-use super::place::Place;
-use super::{Beginning, Class, Distribution, Rules};
+use super::classify::{PathMatch, strip_ending};
+use super::url_path::UrlPath;
+use super::{Class, Distribution, FamilyRules, MagicNumber};
 use crate::content::{Algorithm, Digest};
 
 #[derive(Debug)]
 pub(super) struct Python;
 
 /// The file extensions of Python distribution files.
-const ENDINGS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".egg", ".tgz"];
+const EXTENSIONS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".egg", ".tgz"];
 
 /// The suffix of the file next to a wheel from which installers read its dependencies.
 const METADATA: &str = ".metadata";
 
-impl Rules for Python {
+impl FamilyRules for Python {
     /// PyPI stores each file under its BLAKE2b-256 digest, as `packages/AA/BB/REST/FILE`. A `.metadata` file shares
     /// that directory, so the digest does not apply to it.
-    fn classify(&self, place: &Place<'_>) -> Found {
+    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         let name = &*place.name;
-        let (file, is_metadata) = before(name, METADATA).map_or((name, false), |file| (file, true));
-        let is_distributed = ENDINGS.iter().any(|ending| before(file, ending).is_some());
+        let (file, is_metadata) = strip_ending(name, METADATA).map_or((name, false), |file| (file, true));
+        let is_distributed = EXTENSIONS.iter().any(|ending| strip_ending(file, ending).is_some());
         if !is_distributed || place.parameters().next().is_some() {
             return None;
         }
-        match (digest_above(place), is_metadata) {
+        match (digest_from_path(place), is_metadata) {
             (Some(digest), false) => Some((Class::Package, Some(digest))),
             (Some(_), true) => Some((Class::ImmutableMetadata, None)),
             (None, _) if !is_wheel(file) => None,
@@ -34,7 +34,7 @@ impl Rules for Python {
         }
     }
 
-    fn has_true_digests_in_names(&self) -> bool {
+    fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
@@ -42,7 +42,7 @@ impl Rules for Python {
         is_wheel(file).then_some(true)
     }
 
-    fn beginnings(&self) -> &'static [Beginning] {
+    fn magic_numbers(&self) -> &'static [MagicNumber] {
         &[(&[".whl"], &[b"PK"])]
     }
 
@@ -51,16 +51,16 @@ impl Rules for Python {
     }
 }
 
-fn digest_above(place: &Place<'_>) -> Option<Digest> {
-    let folders: Vec<&str> = place.folders().collect();
-    let [.., "packages", first, second, rest] = folders[..] else { return None };
+fn digest_from_path(place: &UrlPath<'_>) -> Option<Digest> {
+    let dirs: Vec<&str> = place.dirs().collect();
+    let [.., "packages", first, second, rest] = dirs[..] else { return None };
     let is_split = first.len() == 2 && second.len() == 2;
     Digest::from_hex(Algorithm::Blake2b256, &[first, second, rest].concat()).filter(|_| is_split)
 }
 
 /// Recognises `NAME-VERSION-PYTHON-ABI-PLATFORM.whl`, with an optional build number after the version (PEP 427).
 fn is_wheel(file: &str) -> bool {
-    let parts: Vec<&str> = before(file, ".whl").map(|stem| stem.split('-').collect()).unwrap_or_default();
+    let parts: Vec<&str> = strip_ending(file, ".whl").map(|stem| stem.split('-').collect()).unwrap_or_default();
     matches!(parts.len(), 5 | 6) && parts[1].starts_with(|c: char| c.is_ascii_digit()) && !parts.contains(&"")
 }
 

@@ -4,21 +4,21 @@ use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
 use super::{Rpm, primary, relation, repomd, version};
-use crate::family::listing::{Below, Listing, numbered};
-use crate::family::relation::{Comparison, Need, Relation};
-use crate::family::{Metadata, Package, Signed};
+use crate::family::listing::{Listing, RepositoryDirs, release_number};
+use crate::family::relation::{Comparison, Dependency, Relation};
+use crate::family::{Metadata, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
 impl Metadata for Rpm {
-    fn letter(&self) -> u8 {
+    fn format_tag(&self) -> u8 {
         b'r'
     }
 
-    fn root<'u>(&self, folder: &'u str, name: &str) -> Option<Below<'u>> {
-        Some(Below::all(folder.strip_suffix("/repodata").filter(|_| name == "repomd.xml")?))
+    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+        Some(RepositoryDirs::all(dir.strip_suffix("/repodata").filter(|_| name == "repomd.xml")?))
     }
 
-    fn may_name_from_above(&self) -> bool {
+    fn allows_paths_from_parent(&self) -> bool {
         false
     }
 
@@ -26,11 +26,11 @@ impl Metadata for Rpm {
         Some(repomd::read)
     }
 
-    fn signature(&self, _: &str) -> Signed {
-        Signed::Beside(".asc")
+    fn signature(&self, _: &str) -> SignatureLocation {
+        SignatureLocation::Detached(".asc")
     }
 
-    fn read_without(&self, _: &str) -> Option<&'static str> {
+    fn fallback_root(&self, _: &str) -> Option<&'static str> {
         None
     }
 
@@ -38,15 +38,15 @@ impl Metadata for Rpm {
         primary::read(list, each)
     }
 
-    fn order(&self, a: &str, b: &str) -> Ordering {
-        version::order(a, b)
+    fn compare_versions(&self, a: &str, b: &str) -> Ordering {
+        version::compare(a, b)
     }
 
-    fn is_within(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-        version::is_within(version, comparison, bound)
+    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+        version::satisfies(version, comparison, bound)
     }
 
-    fn needs<'t>(&self, text: &'t str) -> Vec<Need<'t>> {
+    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
         relation::needs(text)
     }
 
@@ -54,7 +54,7 @@ impl Metadata for Rpm {
         relation::provided(text)
     }
 
-    fn is_for_all(&self, arch: &str) -> bool {
+    fn is_arch_independent(&self, arch: &str) -> bool {
         matches!(arch, "noarch" | "")
     }
 
@@ -62,7 +62,7 @@ impl Metadata for Rpm {
         matches!(arch, "src" | "nosrc")
     }
 
-    fn machine(&self, arch: &'static str) -> &'static str {
+    fn arch_name(&self, arch: &'static str) -> &'static str {
         arch
     }
 
@@ -71,7 +71,7 @@ impl Metadata for Rpm {
     }
 
     /// Returns the standard mirror layouts of Fedora, RHEL derivatives and openSUSE.
-    fn usual_places(&self) -> &'static [&'static [&'static str]] {
+    fn usual_layouts(&self) -> &'static [&'static [&'static str]] {
         &[
             &[
                 "releases/*/Everything/ARCH/os/repodata/repomd.xml",
@@ -106,17 +106,17 @@ impl Metadata for Rpm {
         ]
     }
 
-    fn is_release(&self, folder: &str) -> bool {
-        folder.starts_with(|c: char| c.is_ascii_digit())
+    fn is_release(&self, dir: &str) -> bool {
+        dir.starts_with(|c: char| c.is_ascii_digit())
     }
 
     /// Estimates the current Fedora release numbers from the date. Fedora has a new release every April and October.
-    fn likely_releases(&self, folder: &str, now: Timestamp) -> Vec<String> {
+    fn likely_releases(&self, dir: &str, now: Timestamp) -> Vec<String> {
         const IN_USE: u64 = 5;
         const HALF_A_YEAR: u64 = 365 * 24 * 3600 / 2;
         let (known, since) = (42, 1_744_675_200);
         let newest = known + now.unix_seconds().saturating_sub(since) / HALF_A_YEAR;
-        match folder.ends_with("releases/") || folder.ends_with("updates/") {
+        match dir.ends_with("releases/") || dir.ends_with("updates/") {
             true => (0..IN_USE).map(|age| (newest - age).to_string()).collect(),
             false => Vec::new(),
         }
@@ -126,8 +126,8 @@ impl Metadata for Rpm {
         true
     }
 
-    fn release(&self, folders: &[&str]) -> Option<String> {
-        numbered(folders)
+    fn release(&self, dirs: &[&str]) -> Option<String> {
+        release_number(dirs)
     }
 
     fn name_in_cache(&self, _: &Package) -> Option<String> {

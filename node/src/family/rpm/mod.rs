@@ -6,11 +6,11 @@ mod relation;
 mod repomd;
 mod version;
 
-use super::called::{begins_with_digit, has_digit, without_last};
-use super::classify::{Found, Installer, before, is_word};
+use super::classify::{Installer, PathMatch, is_word, strip_ending};
 use super::images::is_arch;
-use super::place::Place;
-use super::{Beginning, Class, Client, Distribution, Rules};
+use super::naming::{begins_with_digit, has_digit, without_last};
+use super::url_path::UrlPath;
+use super::{Class, Client, Distribution, FamilyRules, MagicNumber};
 use crate::content::Digest;
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ const CLIENTS: [Client; 2] = [
         agents: &["libdnf", "dnf", "librepo", "yum", "urlgrabber", "PackageKit"],
         needs_keep_alive: false,
         falls_back: true,
-        by_hand: "# /etc/dnf/dnf.conf, section [main]\nproxy=http://{node}\n# Behind a proxy it would measure the proxy:\nfastestmirror=0\n\
+        manual_setup: "# /etc/dnf/dnf.conf, section [main]\nproxy=http://{node}\n# Behind a proxy it would measure the proxy:\nfastestmirror=0\n\
                   # It caches plain http only. With this at the end of a metalink dnf finds no other mirrors (openh264 has no such ones):\n# &protocol=http\n\
                   # Repositories over https are cached when asked for as http://{node}/HTTPS///HOST/PATH in `baseurl`.\n",
         script: include_str!("dnf.sh"),
@@ -50,7 +50,7 @@ const CLIENTS: [Client; 2] = [
         agents: &["ZYpp"],
         needs_keep_alive: false,
         falls_back: true,
-        by_hand: "# /etc/sysconfig/proxy\nPROXY_ENABLED=\"yes\"\nHTTP_PROXY=\"http://{node}\"\n\
+        manual_setup: "# /etc/sysconfig/proxy\nPROXY_ENABLED=\"yes\"\nHTTP_PROXY=\"http://{node}\"\n\
                   # or, for one repository, in /etc/zypp/repos.d/NAME.repo\n# baseurl=http://{node}/HOST/PATH\n",
         script: include_str!("zypper.sh"),
         programs: &[
@@ -60,12 +60,12 @@ const CLIENTS: [Client; 2] = [
     },
 ];
 
-impl Rules for Rpm {
-    fn classify(&self, place: &Place<'_>) -> Found {
+impl FamilyRules for Rpm {
+    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         if place.name.is_empty() {
             return mirror_list(place);
         }
-        if before(&place.name, ".rpm").or(before(&place.name, ".drpm")).is_some() {
+        if strip_ending(&place.name, ".rpm").or(strip_ending(&place.name, ".drpm")).is_some() {
             return Some((Class::Package, None));
         }
         if place.parent == "repodata" {
@@ -76,7 +76,7 @@ impl Rules for Rpm {
 
     /// The checksum at the start of a file name in `repodata` is not always that of the file. `repomd.xml` is
     /// authoritative.
-    fn has_true_digests_in_names(&self) -> bool {
+    fn has_reliable_digests_in_names(&self) -> bool {
         false
     }
 
@@ -91,7 +91,7 @@ impl Rules for Rpm {
         })
     }
 
-    fn beginnings(&self) -> &'static [Beginning] {
+    fn magic_numbers(&self) -> &'static [MagicNumber] {
         &[(&[".rpm"], &[b"\xed\xab\xee\xdb"]), (&[".drpm"], &[b"drpm", b"\xed\xab\xee\xdb"])]
     }
 
@@ -102,10 +102,10 @@ impl Rules for Rpm {
 
 impl Distribution for Rpm {
     /// Recognises files in installation trees described by `.treeinfo`, and in SUSE's trees, which use `CHECKSUMS`.
-    fn installs(&self, place: &Place<'_>) -> Option<Installer> {
-        let (name, folders) = (place.name.as_ref(), place.folders().collect::<Vec<_>>());
+    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer> {
+        let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
         let is_kernel = || matches!(name, "vmlinuz" | "initrd.img" | "upgrade.img");
-        let depth = match &*folders {
+        let depth = match &*dirs {
             [.., "images", "pxeboot"] if is_kernel() => 2,
             [.., "isolinux"] if is_kernel() => 1,
             [.., "images"] if IMAGES.contains(&name) => 1,
@@ -113,20 +113,20 @@ impl Distribution for Rpm {
             [.., "EFI", "BOOT"] => 2,
             [.., "EFI", "BOOT", "fonts"] => 3,
             _ => {
-                let boot = folders.windows(2).rposition(|pair| pair[0] == "boot" && is_arch(pair[1]))?;
-                return Some(Installer { list: Some(("CHECKSUMS", folders.len() - boot)) });
+                let boot = dirs.windows(2).rposition(|pair| pair[0] == "boot" && is_arch(pair[1]))?;
+                return Some(Installer { list: Some(("CHECKSUMS", dirs.len() - boot)) });
             }
         };
         Some(Installer { list: Some((".treeinfo", depth)) })
     }
 
     /// Once a week, dnf adds `countme=N` to a mirror list request so that the server can count machines.
-    fn idle_parameter(&self, place: &Place<'_>) -> Option<&'static str> {
+    fn ignored_parameter(&self, place: &UrlPath<'_>) -> Option<&'static str> {
         mirror_list(place).map(|_| "countme")
     }
 
     /// Extracts the name and architecture from `NAME-VERSION-RELEASE.ARCH.rpm`.
-    fn called<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
+    fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, arch) = file.strip_suffix(".rpm")?.rsplit_once('.')?;
         Some((without_last(stem, 2)?, arch))
     }
@@ -151,14 +151,14 @@ impl Distribution for Rpm {
 
 /// Classifies a file in `repodata`. It is immutable only if its name starts with a checksum (`0123…-primary.xml.zst`).
 fn repodata(name: &str) -> (Class, Option<Digest>) {
-    match name.split_once('-').and_then(|(checksum, _)| Digest::by_length(checksum)) {
+    match name.split_once('-').and_then(|(checksum, _)| Digest::from_hex_by_length(checksum)) {
         Some(digest) => (Class::ImmutableMetadata, Some(digest)),
         None => (Class::MutableMetadata, None),
     }
 }
 
 /// Recognises the metadata outside `repodata` that zypper and installers request.
-fn yast(place: &Place<'_>) -> Found {
+fn yast(place: &UrlPath<'_>) -> PathMatch {
     let name = place.name.as_ref();
     let signed = name.strip_suffix(".asc").or_else(|| name.strip_suffix(".key")).unwrap_or(name);
     let media = place.parent.strip_prefix("media.").is_some_and(|number| number.parse::<u8>().is_ok());
@@ -174,13 +174,13 @@ fn yast(place: &Place<'_>) -> Found {
 
 /// Recognises the mirror lists that dnf requests: `/metalink?repo=…`, `/mirrorlist/RELEASE/REPO` and
 /// `/?release=…&arch=…&repo=…`.
-fn mirror_list(place: &Place<'_>) -> Found {
+fn mirror_list(place: &UrlPath<'_>) -> PathMatch {
     let by_query = match place.name.as_ref() {
-        "metalink" | "mirrorlist" | "metalink.xml" => place.gives("repo"),
-        "" => place.folders().next().is_none() && ["release", "arch", "repo"].iter().all(|p| place.gives(p)),
+        "metalink" | "mirrorlist" | "metalink.xml" => place.has_parameter("repo"),
+        "" => place.dirs().next().is_none() && ["release", "arch", "repo"].iter().all(|p| place.has_parameter(p)),
         _ => false,
     };
-    let release = place.folders().skip_while(|folder| *folder != "mirrorlist").nth(1);
+    let release = place.dirs().skip_while(|dir| *dir != "mirrorlist").nth(1);
     let by_path = release.is_some_and(|release| release.starts_with(|c: char| c.is_ascii_digit()));
     (by_query || by_path && is_word(&place.name, "-_")).then_some((Class::MutableMetadata, None))
 }

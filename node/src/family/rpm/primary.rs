@@ -7,7 +7,7 @@ use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, algorithm, bad, checked, checked_package_path};
+use crate::family::package::{Package, Relations, algorithm, checked, checked_package_path, invalid_data};
 use crate::family::xml;
 use crate::family::xml::entity;
 
@@ -23,7 +23,7 @@ const RELATIONS_MAX: usize = 2 * 1024 * 1024;
 
 /// The fields of a package that have been parsed so far.
 #[derive(Default)]
-struct Partial {
+struct PartialPackage {
     name: String,
     arch: String,
     version: String,
@@ -57,10 +57,10 @@ enum Text {
 }
 
 pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    let mut reader = Reader::from_reader(PerEvent { input, left: EVENT_MAX });
+    let mut reader = Reader::from_reader(EventLimitReader { input, left: EVENT_MAX });
     let mut buffer = Vec::new();
     let mut depth = 0;
-    let mut package: Option<Partial> = None;
+    let mut package: Option<PartialPackage> = None;
     let mut text = None;
     let mut value = String::new();
     let mut is_primary = false;
@@ -68,18 +68,18 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
         buffer.clear();
         reader.get_mut().left = EVENT_MAX;
         let at = reader.buffer_position();
-        let event = reader.read_event_into(&mut buffer).map_err(|e| bad(format!("at byte {at}: {e}")))?;
+        let event = reader.read_event_into(&mut buffer).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?;
         let is_empty = matches!(event, Event::Empty(_));
         match event {
             Event::Start(element) | Event::Empty(element) => {
                 depth += usize::from(!is_empty);
                 if depth > DEPTH_MAX {
-                    return Err(bad(format!("at byte {at}: elements are nested too deeply")));
+                    return Err(invalid_data(format!("at byte {at}: elements are nested too deeply")));
                 }
                 text = None;
                 match (element.local_name().as_ref(), &mut package) {
                     ("metadata", None) => is_primary = true,
-                    ("package", None) if is_primary && !is_empty => package = Some(Partial::default()),
+                    ("package", None) if is_primary && !is_empty => package = Some(PartialPackage::default()),
                     (name, Some(package)) => {
                         text = package.begin(name, &element)?.filter(|_| !is_empty);
                         value.clear();
@@ -92,7 +92,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
                 checked(&value)?;
             }
             Event::GeneralRef(name) if text.is_some() => {
-                value.push_str(&entity(&name).map_err(|e| bad(format!("at byte {at}: {e}")))?);
+                value.push_str(&entity(&name).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?);
                 checked(&value)?;
             }
             Event::CData(part) if text.is_some() => {
@@ -102,19 +102,19 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
             Event::End(element) => {
                 depth = depth
                     .checked_sub(1)
-                    .ok_or_else(|| bad(format!("at byte {at}: closing tag without an opening tag")))?;
+                    .ok_or_else(|| invalid_data(format!("at byte {at}: closing tag without an opening tag")))?;
                 if let (Some(package), Some(text)) = (&mut package, text.take()) {
                     package.end(text, value.trim());
                 }
                 if element.local_name().as_ref() == "package"
                     && let Some(done) = package.take()
-                    && let Some(done) = done.finish().map_err(|e| bad(format!("at byte {at}: {e}")))?
+                    && let Some(done) = done.finish().map_err(|e| invalid_data(format!("at byte {at}: {e}")))?
                 {
                     each(done)?;
                 }
             }
-            Event::Eof if depth > 0 => return Err(bad("unexpected end of file")),
-            Event::Eof if !is_primary => return Err(bad("not a valid package index")),
+            Event::Eof if depth > 0 => return Err(invalid_data("unexpected end of file")),
+            Event::Eof if !is_primary => return Err(invalid_data("not a valid package index")),
             Event::Eof => return Ok(()),
             _ => {}
         }
@@ -122,12 +122,12 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
 }
 
 /// A reader that fails before a single XML event can use too much memory.
-struct PerEvent<R> {
+struct EventLimitReader<R> {
     input: R,
     left: usize,
 }
 
-impl<R: BufRead> Read for PerEvent<R> {
+impl<R: BufRead> Read for EventLimitReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = self.fill_buf()?.read(buf)?;
         self.consume(read);
@@ -135,10 +135,10 @@ impl<R: BufRead> Read for PerEvent<R> {
     }
 }
 
-impl<R: BufRead> BufRead for PerEvent<R> {
+impl<R: BufRead> BufRead for EventLimitReader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.left == 0 {
-            return Err(bad("an XML construct is not terminated"));
+            return Err(invalid_data("an XML construct is not terminated"));
         }
         self.input.fill_buf()
     }
@@ -149,7 +149,7 @@ impl<R: BufRead> BufRead for PerEvent<R> {
     }
 }
 
-impl Partial {
+impl PartialPackage {
     /// Handles a start tag inside a package. Returns the field that the element's text belongs to, if any.
     fn begin(&mut self, name: &str, element: &BytesStart<'_>) -> io::Result<Option<Text>> {
         let attribute = |name: &str| -> io::Result<Option<String>> {
@@ -176,7 +176,7 @@ impl Partial {
             "conflicts" | "obsoletes" | "suggests" | "supplements" | "enhances" => self.section = Section::Other,
             "entry" => {
                 let mut line = attribute("name")?.unwrap_or_default();
-                if let Some(sign) = attribute("flags")?.and_then(|flags| sign(&flags)) {
+                if let Some(sign) = attribute("flags")?.and_then(|flags| operator(&flags)) {
                     let part = |name| Ok::<_, io::Error>(attribute(name)?.unwrap_or_default());
                     line = format!("{line} {sign} {}", evr(&part("epoch")?, &part("ver")?, &part("rel")?));
                 }
@@ -248,7 +248,7 @@ fn evr(epoch: &str, version: &str, release: &str) -> String {
     format!("{epoch}{version}{release}")
 }
 
-fn sign(flags: &str) -> Option<&'static str> {
+fn operator(flags: &str) -> Option<&'static str> {
     Some(match flags {
         "EQ" => "=",
         "LT" => "<",

@@ -1,14 +1,14 @@
 //! Parses RPM dependencies as the `primary.xml` parser stores them, one per line: `NAME`, `NAME >=
 //! EPOCH:VERSION-RELEASE`, or a rich dependency such as `(a if b)`.
 
-use crate::family::relation::{Comparison, Need, Relation};
+use crate::family::relation::{Comparison, Dependency, Relation};
 
 /// Maximum nesting depth of a rich dependency. `RICH_MAX` limits how many dependencies or alternatives it can expand
 /// to.
 const RICH_DEPTH_MAX: usize = 8;
 const RICH_MAX: usize = 64;
 
-pub(super) fn needs(text: &str) -> Vec<Need<'_>> {
+pub(super) fn needs(text: &str) -> Vec<Dependency<'_>> {
     text.lines().flat_map(needs_of).collect()
 }
 
@@ -29,17 +29,17 @@ fn relation(text: &str) -> Option<Relation<'_>> {
     (!name.is_empty() && !name.starts_with("rpmlib(")).then(|| Relation { name, bounds: bound.into_iter().collect() })
 }
 
-fn needs_of(line: &str) -> Vec<Need<'_>> {
+fn needs_of(line: &str) -> Vec<Dependency<'_>> {
     let line = line.trim();
     match line.strip_prefix('(') {
         Some(mut inside) => rich(&mut inside, 0).unwrap_or_default(),
-        None => relation(line).map(Need::from).into_iter().collect(),
+        None => relation(line).map(Dependency::from).into_iter().collect(),
     }
 }
 
 /// Parses a rich dependency from after its opening parenthesis to its closing one. Returns dependencies that must all
 /// be satisfied.
-fn rich<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Need<'t>>> {
+fn rich<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> {
     let mut needs = operand(text, depth)?;
     loop {
         if let Some(rest) = text.trim_start().strip_prefix(')') {
@@ -54,7 +54,7 @@ fn rich<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Need<'t>>> {
             "with" => with(&mut needs, &right),
             // A conditional dependency depends on what the machine has installed, so treat it as optional.
             "if" | "unless" => needs.iter_mut().for_each(|need| need.is_optional = true),
-            "else" => needs.extend(right.into_iter().map(|need| Need { is_optional: true, ..need })),
+            "else" => needs.extend(right.into_iter().map(|need| Dependency { is_optional: true, ..need })),
             "without" => {}
             _ => return None,
         }
@@ -64,7 +64,7 @@ fn rich<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Need<'t>>> {
     }
 }
 
-fn operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Need<'t>>> {
+fn operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> {
     let start = text.trim_start();
     if let Some(inside) = start.strip_prefix('(') {
         *text = inside;
@@ -102,9 +102,9 @@ fn word<'t>(text: &mut &'t str) -> &'t str {
 }
 
 /// Returns dependencies equivalent to "all of `left`, or all of `right`".
-fn either<'t>(left: &[Need<'t>], right: &[Need<'t>]) -> Vec<Need<'t>> {
+fn either<'t>(left: &[Dependency<'t>], right: &[Dependency<'t>]) -> Vec<Dependency<'t>> {
     let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (a, b))).take(RICH_MAX + 1);
-    let both = |(a, b): (&Need<'t>, &Need<'t>)| Need {
+    let both = |(a, b): (&Dependency<'t>, &Dependency<'t>)| Dependency {
         any_of: a.any_of.iter().chain(&b.any_of).cloned().collect(),
         is_optional: a.is_optional || b.is_optional,
     };
@@ -113,8 +113,8 @@ fn either<'t>(left: &[Need<'t>], right: &[Need<'t>]) -> Vec<Need<'t>> {
 
 /// Handles `with`, which requires one package to satisfy both sides. Bounds on the same name are merged. If the names
 /// differ, only the left side is kept.
-fn with<'t>(left: &mut [Need<'t>], right: &[Need<'t>]) {
-    if let ([Need { any_of: left, .. }], [Need { any_of: right, .. }]) = (left, right)
+fn with<'t>(left: &mut [Dependency<'t>], right: &[Dependency<'t>]) {
+    if let ([Dependency { any_of: left, .. }], [Dependency { any_of: right, .. }]) = (left, right)
         && let ([left], [right]) = (&mut left[..], &right[..])
         && left.name == right.name
     {

@@ -7,7 +7,7 @@ use quick_xml::events::Event;
 
 use crate::content::Digest;
 use crate::family::listing::Listing;
-use crate::family::package::{Promise, algorithm, bad, checked_path};
+use crate::family::package::{ExpectedChecksum, algorithm, checked_path, invalid_data};
 use crate::family::xml::attribute;
 
 /// A `data` element of `repomd.xml`.
@@ -27,7 +27,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
     let mut digest_by = None;
     loop {
         let at = reader.buffer_position();
-        let event = reader.read_event().map_err(|e| bad(format!("at byte {at}: {e}")))?;
+        let event = reader.read_event().map_err(|e| invalid_data(format!("at byte {at}: {e}")))?;
         let is_empty = matches!(event, Event::Empty(_));
         match event {
             Event::Start(element) | Event::Empty(element) => {
@@ -53,7 +53,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
                 }
             }
             Event::End(element) => {
-                depth = depth.checked_sub(1).ok_or_else(|| bad("closing tag without an opening tag"))?;
+                depth = depth.checked_sub(1).ok_or_else(|| invalid_data("closing tag without an opening tag"))?;
                 let value = text.take().unwrap_or_default();
                 let value = value.trim();
                 match (element.local_name().as_ref(), &mut data) {
@@ -70,7 +70,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
                 }
             }
             Event::Eof if depth == 0 && is_root => return Ok(listing),
-            Event::Eof => return Err(bad("repomd.xml is incomplete or invalid")),
+            Event::Eof => return Err(invalid_data("repomd.xml is incomplete or invalid")),
             _ => {}
         }
     }
@@ -78,7 +78,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
 
 impl Data {
     fn add_to(self, listing: &mut Listing) -> io::Result<()> {
-        listing.made = listing.made.max(self.made);
+        listing.published = listing.published.max(self.made);
         // Skip files outside the repository or with an unsupported digest. The size is optional, because old
         // repositories omit it.
         let (Some(path), Some(digest)) = (self.path.and_then(|path| checked_path(&path).ok()), self.digest) else {
@@ -86,6 +86,6 @@ impl Data {
         };
         let is_list = matches!(&*self.kind, "primary" | "primary_zck");
         listing.parts.insert(self.kind, path.clone());
-        listing.add(path, Promise { digest, size: self.size }, is_list)
+        listing.add(path, ExpectedChecksum { digest, size: self.size }, is_list)
     }
 }

@@ -5,16 +5,18 @@ use std::cmp::Ordering;
 use crate::family::relation::Comparison;
 use crate::family::version::{Evr, Number, take};
 
-pub(super) fn order(a: &str, b: &str) -> Ordering {
-    Evr::of(a).order(&Evr::of(b), part)
+pub(super) fn compare(a: &str, b: &str) -> Ordering {
+    Evr::of(a).compare(&Evr::of(b), compare_part)
 }
 
 /// Returns whether `version` satisfies the bound. In RPM, a name provided without a version satisfies every bound.
-pub(super) fn is_within(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-    version.is_none_or(|version| comparison.fits(Evr::of(version).order_but_missing_release(&Evr::of(bound), part)))
+pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+    version.is_none_or(|version| {
+        comparison.accepts(Evr::of(version).compare_ignoring_missing_release(&Evr::of(bound), compare_part))
+    })
 }
 
-fn part(a: &[u8], b: &[u8]) -> Ordering {
+fn compare_part(a: &[u8], b: &[u8]) -> Ordering {
     tokens(a).cmp(tokens(b))
 }
 
@@ -61,7 +63,7 @@ mod tests {
     fn versions_sort_in_rpm_order() {
         // These are the difficult cases from rpm's own test suite, arranged in ascending order.
         ascending(
-            order,
+            compare,
             &[
                 &["~~", "~~."],
                 &["~", "0:~"],
@@ -109,7 +111,7 @@ mod tests {
             ("1:1.2-3", Greater, "1.2", true),
             ("1.2-3", Greater, "1.2", false),
         ] {
-            assert_eq!(is_within(Some(version), comparison, bound), expected, "{version} {comparison:?} {bound}");
+            assert_eq!(satisfies(Some(version), comparison, bound), expected, "{version} {comparison:?} {bound}");
         }
     }
 }

@@ -5,7 +5,7 @@ use quick_cache::sync::Cache;
 
 use super::Generations;
 use crate::content::{Digest, KeyHash, Url};
-use crate::family::{Promise, classify};
+use crate::family::{ExpectedChecksum, classify};
 
 /// Maximum number of file digests remembered across all pages.
 const FILES_MAX: usize = 32 * 1024;
@@ -26,14 +26,14 @@ impl std::fmt::Debug for Pages {
 
 impl Generations {
     /// Records the digests that a Python index page lists for its files.
-    pub fn learn_files(&self, files: Vec<(Url, Digest)>) {
+    pub fn record_page_digests(&self, files: Vec<(Url, Digest)>) {
         for (url, digest) in files.into_iter().filter(|(url, _)| classify(url).digest.is_none()) {
             self.pages.0.insert(url.key_hash(), digest);
         }
     }
 
     /// Returns the expected checksum for `url` if a recently served Python index page listed it.
-    pub fn on_page(&self, url: &Url) -> Option<Promise> {
-        self.pages.0.get(&url.key_hash()).map(|digest| Promise { digest, size: None })
+    pub fn checksum_from_page(&self, url: &Url) -> Option<ExpectedChecksum> {
+        self.pages.0.get(&url.key_hash()).map(|digest| ExpectedChecksum { digest, size: None })
     }
 }

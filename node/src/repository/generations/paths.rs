@@ -5,14 +5,14 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 
 use crate::content::Url;
-use crate::family::package::ABOVE;
+use crate::family::package::PARENT_DIR;
 
 /// Returns every prefix of `url` that ends with a slash, from the longest down to the host's root directory.
 pub(super) fn prefixes(url: &Url) -> impl Iterator<Item = &str> {
-    folders(url.as_str())
+    dirs(url.as_str())
 }
 
-fn folders(text: &str) -> impl Iterator<Item = &str> {
+fn dirs(text: &str) -> impl Iterator<Item = &str> {
     let host_end = text.find("://").map_or(0, |at| at + 3);
     let mut end = text.len();
     std::iter::from_fn(move || {
@@ -28,16 +28,16 @@ pub(super) fn decoded(path: &str) -> Option<String> {
 }
 
 /// Returns the suffix of `url`, still percent-encoded, that decodes to `path`.
-pub(super) fn ending<'u>(url: &'u Url, path: &str) -> Option<&'u str> {
+pub(super) fn encoded_suffix<'u>(url: &'u Url, path: &str) -> Option<&'u str> {
     let endings = prefixes(url).map(|prefix| &url.as_str()[prefix.len()..]);
     endings.into_iter().find(|ending| decoded(ending).as_deref() == Some(path))
 }
 
 /// Joins a repository's base URL with a path from a package index, resolving any leading `../`.
-pub(super) fn located(mut base: &str, mut path: &str) -> String {
-    while let Some(rest) = path.strip_prefix(ABOVE) {
+pub(super) fn join(mut base: &str, mut path: &str) -> String {
+    while let Some(rest) = path.strip_prefix(PARENT_DIR) {
         // Package managers also ignore a `../` that would go above the host's root directory.
-        base = folders(base).nth(1).unwrap_or(base);
+        base = dirs(base).nth(1).unwrap_or(base);
         path = rest;
     }
     format!("{base}{path}")
@@ -45,7 +45,7 @@ pub(super) fn located(mut base: &str, mut path: &str) -> String {
 
 /// Returns the URL that clients request for a path from a package index. Characters that RFC 3986 section 3.3 does not
 /// permit are percent-encoded.
-pub fn asked_at(base: &str, path: &str) -> Option<Url> {
+pub fn request_url(base: &str, path: &str) -> Option<Url> {
     let path = path.bytes().fold(String::with_capacity(path.len()), |mut out, byte| {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' => out.push(char::from(byte)),
@@ -54,7 +54,7 @@ pub fn asked_at(base: &str, path: &str) -> Option<Url> {
         }
         out
     });
-    Url::parse(&located(base, &path)).ok()
+    Url::parse(&join(base, &path)).ok()
 }
 
 #[cfg(test)]
@@ -69,7 +69,7 @@ mod tests {
             ("../../pool/a.rpm", "http://example.org/pool/a.rpm"),
             ("../../../../a.rpm", "http://example.org/a.rpm"),
         ] {
-            assert_eq!(asked_at(base, path).unwrap().as_str(), url);
+            assert_eq!(request_url(base, path).unwrap().as_str(), url);
         }
     }
 }

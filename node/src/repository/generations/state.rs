@@ -7,23 +7,23 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::folder::{Record, list_file, root_file};
-use super::paths::{decoded, located, prefixes};
+use super::paths::{decoded, join, prefixes};
+use super::storage::{Record, list_file, root_file};
 use super::{ContentId, agree};
 use crate::content::{Digest, Url};
-use crate::family::package::ABOVE;
+use crate::family::package::PARENT_DIR;
 use crate::family::{Family, Listing, Package};
 use crate::os::clock::Timestamp;
-use crate::repository::Promise;
+use crate::repository::ExpectedChecksum;
 use crate::repository::catalogue::Catalogue;
-use crate::repository::root::{Place, place};
+use crate::repository::root::{RootLocation, locate};
 
 /// Maximum number of repositories tracked. Each catalogue holds a file open, and most systems allow a few tens of
 /// thousands of open files.
 pub const ROOTS_MAX: usize = 4096;
 
 /// How many of the least recently used repositories are evicted at once, so that not every addition causes an eviction.
-const ROOTS_AT_ONCE: usize = ROOTS_MAX / 16;
+const EVICTION_BATCH: usize = ROOTS_MAX / 16;
 
 /// Maximum number of generations retained for each top-level metadata URL.
 const GENERATIONS_MAX: usize = 3;
@@ -38,7 +38,7 @@ pub(super) struct State {
     /// The total number of top-level metadata URLs in `bases`.
     count: usize,
     /// Every package index that some generation lists, keyed by `list_name`.
-    lists: HashMap<Arc<str>, List>,
+    lists: HashMap<Arc<str>, PackageIndex>,
     /// For each version of top-level metadata, the number of generations that use it and its size in bytes.
     objects: HashMap<ContentId, (usize, u64)>,
     /// Maps each mirror whose top-level metadata was never requested to the base URL of the repository with the same
@@ -59,7 +59,7 @@ pub(super) struct State {
 
 /// A package index that at least one generation lists.
 #[derive(Debug, Default)]
-struct List {
+struct PackageIndex {
     /// `None` until the package index has been parsed.
     catalogue: Option<Arc<Catalogue>>,
     /// The URLs of the top-level metadata that lists this index, with one entry per generation.
@@ -69,13 +69,13 @@ struct List {
 #[derive(Debug)]
 pub(super) struct Root {
     /// The URL of the directory that contains the listed files, with a trailing slash.
-    pub(super) folder: String,
-    /// `folder` as a percent-decoded path relative to the base URL. It is empty or ends with a slash.
+    pub(super) dir: String,
+    /// `dir` as a percent-decoded path relative to the base URL. It is empty or ends with a slash.
     below: String,
     /// The retained generations, newest first. Never empty.
     pub(super) generations: Vec<Generation>,
     /// When a client last requested this metadata, in milliseconds since the Unix epoch.
-    pub(super) asked_at: AtomicU64,
+    pub(super) requested_at: AtomicU64,
 }
 
 /// One version of a top-level metadata file, with its package indexes.
@@ -121,13 +121,13 @@ impl State {
         &'s self,
         url: &'s Url,
     ) -> impl Iterator<Item = (&'s str, &'s str, &'s BTreeMap<Url, Root>)> {
-        let folders = prefixes(url).filter_map(|folder| Some((folder, self.above.get(folder)?)));
-        folders.flat_map(move |(folder, places)| {
-            places.iter().filter_map(move |(place, path)| Some((folder, &**path, self.bases.get(self.base_at(place))?)))
+        let dirs = prefixes(url).filter_map(|dir| Some((dir, self.above.get(dir)?)));
+        dirs.flat_map(move |(dir, places)| {
+            places.iter().filter_map(move |(place, path)| Some((dir, &**path, self.bases.get(self.base_at(place))?)))
         })
     }
 
-    /// Returns the repository's base URL if `place` is a known mirror, and otherwise `place` itself.
+    /// Returns the repository's base URL if `locate` is a known mirror, and otherwise `locate` itself.
     pub(super) fn base_at<'s>(&'s self, place: &'s str) -> &'s str {
         match self.mirrors.get(place) {
             Some(base) if !self.bases.contains_key(place) => base,
@@ -141,16 +141,16 @@ impl State {
     }
 
     pub(super) fn root(&self, url: &Url) -> Option<&Root> {
-        self.bases.get(&place(url)?.base)?.get(url)
+        self.bases.get(&locate(url)?.base)?.get(url)
     }
 
     fn root_mut(&mut self, url: &Url) -> Option<&mut Root> {
-        self.bases.get_mut(&place(url)?.base)?.get_mut(url)
+        self.bases.get_mut(&locate(url)?.base)?.get_mut(url)
     }
 
     /// Makes `generation` the current generation of `url`. If the same version is already retained, it moves to the
     /// front.
-    pub(super) fn add(&mut self, url: &Url, at: Place, mut generation: Generation) {
+    pub(super) fn add(&mut self, url: &Url, at: RootLocation, mut generation: Generation) {
         for name in &generation.lists {
             let list = self.lists.entry(name.clone()).or_default();
             list.named_by.push(url.clone());
@@ -169,10 +169,10 @@ impl State {
         let root = roots.entry(url.clone()).or_insert_with(|| {
             self.count += 1;
             Root {
-                below: decoded(&at.folder[at.base.len()..]).unwrap_or_default(),
-                folder: at.folder,
+                below: decoded(&at.dir[at.base.len()..]).unwrap_or_default(),
+                dir: at.dir,
                 generations: Vec::new(),
-                asked_at: generation.since.0.into(),
+                requested_at: generation.since.0.into(),
             }
         });
         let same = root.generations.iter().position(|old| old.object == generation.object);
@@ -180,15 +180,15 @@ impl State {
         root.generations.insert(0, generation);
         gone.extend(root.generations.drain(GENERATIONS_MAX.min(root.generations.len())..));
         gone.iter().for_each(|generation| self.release(url, generation));
-        self.note_above(&at.base, &at.base);
+        self.record_parent_dirs(&at.base, &at.base);
         if self.count > ROOTS_MAX {
-            self.forget_least_used();
+            self.evict_least_used();
         }
     }
 
     /// Removes the top-level metadata at `url` with all its generations.
     pub(super) fn remove(&mut self, url: &Url) {
-        let Some(base) = place(url).map(|place| place.base) else { return };
+        let Some(base) = locate(url).map(|place| place.base) else { return };
         let Some(root) = self.bases.get_mut(&base).and_then(|roots| roots.remove(url)) else { return };
         self.count -= 1;
         self.has_forgotten = true;
@@ -226,12 +226,12 @@ impl State {
         }
     }
 
-    fn forget_least_used(&mut self) {
+    fn evict_least_used(&mut self) {
         let mut all: Vec<(u64, Url)> =
-            self.roots().map(|(_, url, root)| (root.asked_at.load(Ordering::Relaxed), url.clone())).collect();
+            self.roots().map(|(_, url, root)| (root.requested_at.load(Ordering::Relaxed), url.clone())).collect();
         all.sort_unstable();
         tracing::warn!(limit = ROOTS_MAX, "too many repositories to track; dropping the least recently used ones");
-        all.iter().take(ROOTS_AT_ONCE).for_each(|(_, url)| self.remove(url));
+        all.iter().take(EVICTION_BATCH).for_each(|(_, url)| self.remove(url));
     }
 
     /// Returns whether any generation lists the package index named `list`.
@@ -254,7 +254,7 @@ impl State {
         let file = list_file(name);
         self.unneeded.retain(|unneeded| *unneeded != file);
         let roots: BTreeSet<Url> = list.named_by.iter().cloned().collect();
-        let bases: BTreeSet<String> = roots.iter().filter_map(|url| Some(place(url)?.base)).collect();
+        let bases: BTreeSet<String> = roots.iter().filter_map(|url| Some(locate(url)?.base)).collect();
         for url in roots {
             let generations = self.root_mut(&url).map(|root| &mut root.generations).into_iter().flatten();
             for generation in generations.filter(|generation| generation.lists.contains(name)) {
@@ -264,18 +264,18 @@ impl State {
         for base in bases {
             let mirrors = self.mirrors.iter().filter(|(_, of)| **of == base).map(|(mirror, _)| mirror.clone());
             let places: Vec<String> = mirrors.chain([base.clone()]).collect();
-            places.iter().for_each(|place| self.note_above(place, &base));
+            places.iter().for_each(|place| self.record_parent_dirs(place, &base));
         }
         true
     }
 
-    /// Records the package directories that the repository at `base` reaches through `../`, as seen from `place`, which
-    /// is `base` or one of its mirrors.
-    fn note_above(&mut self, place: &str, base: &str) {
+    /// Records the package directories that the repository at `base` reaches through `../`, as seen from `locate`,
+    /// which is `base` or one of its mirrors.
+    fn record_parent_dirs(&mut self, place: &str, base: &str) {
         let roots = self.bases.get(base).into_iter().flat_map(BTreeMap::values);
         let lists = roots.filter_map(|root| root.generations.first()).flat_map(|current| current.read.values());
-        for path in lists.flat_map(|list| list.above()) {
-            self.above.entry(located(place, path)).or_default().insert(place.to_owned(), path.clone());
+        for path in lists.flat_map(|list| list.parent_dirs()) {
+            self.above.entry(join(place, path)).or_default().insert(place.to_owned(), path.clone());
         }
     }
 
@@ -291,7 +291,7 @@ impl State {
     pub(super) fn bases_with(&self, list: &str) -> BTreeSet<&str> {
         let is_current = |root: &Root| root.generations.first().is_some_and(|current| current.lists.contains(list));
         let named_by = self.lists.get(list).map(|list| &*list.named_by).unwrap_or_default();
-        let places = named_by.iter().filter_map(place);
+        let places = named_by.iter().filter_map(locate);
         let bases = places.filter_map(|place| self.bases.get_key_value(&place.base));
         let bases = bases.filter(|(_, roots)| roots.values().any(is_current)).map(|(base, _)| base.as_str());
         let mut found: BTreeSet<&str> = bases.collect();
@@ -303,12 +303,12 @@ impl State {
 
     /// Detects a new mirror from a package index downloaded from `url`. A known repository must list the same digest
     /// under the same relative path. Returns the base URLs of the mirror and of that repository.
-    pub(super) fn mirrored(&self, url: &Url, digest: &Digest) -> Option<(String, String)> {
+    pub(super) fn detect_mirror(&self, url: &Url, digest: &Digest) -> Option<(String, String)> {
         let list = self.lists.get(&*list_name(digest))?;
         list.named_by.iter().find_map(|root_url| {
-            let (base, roots) = self.bases.get_key_value(&place(root_url)?.base)?;
+            let (base, roots) = self.bases.get_key_value(&locate(root_url)?.base)?;
             let root = roots.get(root_url)?;
-            let below = &root.folder[base.len()..];
+            let below = &root.dir[base.len()..];
             let paths = root.generations.first()?.listing.paths_of(digest);
             let mirrors = paths.filter_map(|path| url.as_str().strip_suffix(path.as_str())?.strip_suffix(below));
             let is_new = |mirror: &&str| {
@@ -325,7 +325,7 @@ impl State {
             self.mirrors.clear();
         }
         if self.bases.contains_key(&base) {
-            self.note_above(&mirror, &base);
+            self.record_parent_dirs(&mirror, &base);
             self.mirrors.insert(mirror, base);
         }
     }
@@ -365,7 +365,7 @@ impl Root {
     fn record(&self, url: &Url) -> Record {
         Record {
             url: url.to_string(),
-            asked_at: Timestamp(self.asked_at.load(Ordering::Relaxed)),
+            asked_at: Timestamp(self.requested_at.load(Ordering::Relaxed)),
             generations: self.generations.iter().map(|generation| (generation.object, generation.since)).collect(),
         }
     }
@@ -379,16 +379,16 @@ impl Root {
     /// Returns other spellings of the path `rest` that a package index may use. With `deb URL binary/`, a flat
     /// repository lists the file `a.deb` in that directory as `binary/a.deb`. For a path above a configured repository,
     /// the number of `../` components is unknown, so several are tried.
-    pub(super) fn paths_from_above<'r>(&'r self, rest: &'r str) -> impl Iterator<Item = String> + 'r {
+    pub(super) fn paths_from_parents<'r>(&'r self, rest: &'r str) -> impl Iterator<Item = String> + 'r {
         const ABOVE_MAX: usize = 3;
         let family = self.generations.first().and_then(|current| current.family?.metadata());
-        let is_above = self.below.is_empty() && family.is_some_and(|family| family.may_name_from_above());
-        let folder = self.folder.trim_end_matches('/');
-        let host = folder.find("://").map_or(0, |at| at + 3);
-        let starts = folder[host..].rmatch_indices('/').map(move |(at, _)| &folder[host + at + 1..]);
+        let is_above = self.below.is_empty() && family.is_some_and(|family| family.allows_paths_from_parent());
+        let dir = self.dir.trim_end_matches('/');
+        let host = dir.find("://").map_or(0, |at| at + 3);
+        let starts = dir[host..].rmatch_indices('/').map(move |(at, _)| &dir[host + at + 1..]);
         let from_above = starts.take(if is_above { ABOVE_MAX } else { 0 }).map(move |start| format!("{start}/{rest}"));
-        let further_up = 1..=if rest.starts_with(ABOVE) { ABOVE_MAX } else { 0 };
-        from_above.chain(further_up.map(move |folders| format!("{}{rest}", ABOVE.repeat(folders))))
+        let further_up = 1..=if rest.starts_with(PARENT_DIR) { ABOVE_MAX } else { 0 };
+        from_above.chain(further_up.map(move |dirs| format!("{}{rest}", PARENT_DIR.repeat(dirs))))
     }
 }
 
@@ -399,7 +399,7 @@ impl Generation {
     }
 
     /// Returns whether everything that was parsed for this generation is still available and undamaged.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         let is_lost = self.has_lost || self.read.values().any(|list| list.is_damaged());
         !is_lost && self.own().is_none_or(|own| self.read.contains_key(&*own))
     }
@@ -410,22 +410,22 @@ impl Generation {
         self.lists.get(&*name).cloned().zip(self.family)
     }
 
-    pub(super) fn promise(&self, root: &Root, rest: &str) -> Option<Promise> {
-        Some(self.promises(root, rest)).filter(|promises| agree(promises))?.into_iter().next()
+    pub(super) fn checksum(&self, root: &Root, rest: &str) -> Option<ExpectedChecksum> {
+        Some(self.checksums(root, rest)).filter(|checksums| agree(checksums))?.into_iter().next()
     }
 
     /// Returns the expected checksums for the path `rest` under the base URL: the one in the top-level metadata if
     /// there is one, and otherwise one from each package index that lists the path.
-    pub(super) fn promises(&self, root: &Root, rest: &str) -> Vec<Promise> {
+    pub(super) fn checksums(&self, root: &Root, rest: &str) -> Vec<ExpectedChecksum> {
         match rest.strip_prefix(&*root.below).and_then(|file| self.listing.files.get(file)) {
-            Some(promise) => vec![promise.clone()],
-            None => self.packages(rest).filter_map(|(_, package)| package.promise()).collect(),
+            Some(checksum) => vec![checksum.clone()],
+            None => self.packages(rest).filter_map(|(_, package)| package.checksum()).collect(),
         }
     }
 
-    /// Returns whether this generation lists `rest`. Unlike `promises`, this also covers packages that have no digest.
+    /// Returns whether this generation lists `rest`. Unlike `checksums`, this also covers packages that have no digest.
     pub(super) fn names(&self, root: &Root, rest: &str) -> bool {
-        !self.promises(root, rest).is_empty() || self.package(rest).is_some()
+        !self.checksums(root, rest).is_empty() || self.package(rest).is_some()
     }
 
     /// Returns the package at the path `rest` under the base URL, with the name of the index that lists it.

@@ -2,7 +2,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::learning::PATIENCE;
+use super::parsing::TIMEOUT;
 use super::*;
 use crate::content::{Algorithm, Digest};
 use crate::family::tar::tests::archive;
@@ -33,20 +33,20 @@ fn release(day: u8, packages: &str) -> String {
 }
 
 /// Simulates the download and parsing of a `Release` file and its `Packages` index.
-fn arrive(generations: &Arc<Generations>, root: &str, release: &str, packages: &str) {
+fn cache_metadata(generations: &Arc<Generations>, root: &str, release: &str, packages: &str) {
     let object = *blake3::hash(release.as_bytes()).as_bytes();
-    let reading = generations.arrived(&url(root), object, None).unwrap();
+    let reading = generations.on_metadata_cached(&url(root), object, None).unwrap();
     let listed = reading.read(release.as_bytes(), Timestamp(1)).unwrap();
     let list = listed[0].url.clone();
-    if let Some(reading) = generations.arrived(&list, [0; 32], Some(&sha256(packages.as_bytes()))) {
+    if let Some(reading) = generations.on_metadata_cached(&list, [0; 32], Some(&sha256(packages.as_bytes()))) {
         reading.read(packages.as_bytes(), Timestamp(1)).unwrap();
     }
 }
 
-fn promise(generations: &Generations, at: &str) -> Option<u64> {
-    futures_util::FutureExt::now_or_never(generations.promise(&url(at), |_| None))
+fn checksum(generations: &Generations, at: &str) -> Option<u64> {
+    futures_util::FutureExt::now_or_never(generations.expected_checksum(&url(at), |_| None))
         .unwrap()
-        .and_then(|promise| promise.size)
+        .and_then(|checksum| checksum.size)
 }
 
 const ROOT: &str = "http://a.example.org/d/dists/s/InRelease";
@@ -57,37 +57,35 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let (first, second) = (packages(&[("a+b", 1), ("old", 2)]), packages(&[("a+b", 3)]));
     let (old, at) = ("http://a.example.org/d/pool/old_1.deb", "http://a.example.org/d/pool/a%2Bb_1.deb");
-    assert_eq!(promise(&generations, at), None);
-    arrive(&generations, ROOT, &release(1, &first), &first);
-    assert_eq!((promise(&generations, at), promise(&generations, old)), (Some(1), Some(2)));
-    assert_eq!(promise(&generations, "http://a.example.org/d/pool/a+b_1.deb?x"), None);
-    assert_eq!(promise(&generations, "http://a.example.org/pool/a+b_1.deb"), None);
+    assert_eq!(checksum(&generations, at), None);
+    cache_metadata(&generations, ROOT, &release(1, &first), &first);
+    assert_eq!((checksum(&generations, at), checksum(&generations, old)), (Some(1), Some(2)));
+    assert_eq!(checksum(&generations, "http://a.example.org/d/pool/a+b_1.deb?x"), None);
+    assert_eq!(checksum(&generations, "http://a.example.org/pool/a+b_1.deb"), None);
     let list = "http://a.example.org/d/dists/s/main/binary-amd64/Packages";
-    assert_eq!(promise(&generations, list), Some(first.len() as u64));
+    assert_eq!(checksum(&generations, list), Some(first.len() as u64));
 
     // The new `InRelease` has arrived but its package index has not, so packages have no expected checksum yet.
     let (epoch, next) = (generations.epoch(), release(2, &second));
     let object = *blake3::hash(next.as_bytes()).as_bytes();
-    let reading = generations.arrived(&url(ROOT), object, None).unwrap();
-    assert!(
-        generations.patience(&url(at)).is_some() && generations.patience(&url("http://b.example.org/d/x")).is_none()
-    );
+    let reading = generations.on_metadata_cached(&url(ROOT), object, None).unwrap();
+    assert!(generations.timeout(&url(at)).is_some() && generations.timeout(&url("http://b.example.org/d/x")).is_none());
     reading.read(next.as_bytes(), Timestamp(2)).unwrap();
-    assert!(generations.patience(&url(at)).is_none() && generations.epoch() > epoch);
-    assert_eq!((promise(&generations, at), promise(&generations, list)), (None, Some(second.len() as u64)));
-    assert!(generations.arrived(&url(ROOT), object, None).is_none(), "it is known");
-    arrive(&generations, "http://a.example.org/d/dists/s/Release", &next, &second);
-    assert_eq!((promise(&generations, at), promise(&generations, old)), (Some(3), None));
-    let handed = *blake3::hash(release(1, &first).as_bytes()).as_bytes();
+    assert!(generations.timeout(&url(at)).is_none() && generations.epoch() > epoch);
+    assert_eq!((checksum(&generations, at), checksum(&generations, list)), (None, Some(second.len() as u64)));
+    assert!(generations.on_metadata_cached(&url(ROOT), object, None).is_none(), "it is known");
+    cache_metadata(&generations, "http://a.example.org/d/dists/s/Release", &next, &second);
+    assert_eq!((checksum(&generations, at), checksum(&generations, old)), (Some(3), None));
+    let served_root = *blake3::hash(release(1, &first).as_bytes()).as_bytes();
     let list_url = url(list);
-    let of_client = generations.promise(&list_url, |root| (*root == url(ROOT)).then_some(handed));
+    let of_client = generations.expected_checksum(&list_url, |root| (*root == url(ROOT)).then_some(served_root));
     let of_client = futures_util::FutureExt::now_or_never(of_client).unwrap();
     assert_eq!(
         of_client.and_then(|promise| promise.size),
         Some(first.len() as u64),
         "who has the first still gets its list"
     );
-    assert!(generations.is_named(&url(old)) && !generations.is_named(&url("http://a.example.org/d/pool/x.deb")));
+    assert!(generations.is_listed(&url(old)) && !generations.is_listed(&url("http://a.example.org/d/pool/x.deb")));
     assert!(generations.varies(&url(at)) && !generations.varies(&url(old)));
 
     // The state survives a restart.
@@ -96,7 +94,7 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     assert_eq!(generations.bytes() + index, on_disk);
     let status = generations.status();
     let again = Generations::open(dir.path()).unwrap();
-    assert_eq!((promise(&again, at), again.is_named(&url(old))), (Some(3), true));
+    assert_eq!((checksum(&again, at), again.is_listed(&url(old))), (Some(3), true));
     assert_eq!(again.status(), status);
     assert_eq!((status.len(), status[0].1.packages, status[0].1.earlier), (2, 1, 1));
 }
@@ -108,7 +106,7 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
     let text = release(1, &list);
     let (root, object) = (url(ROOT), *blake3::hash(text.as_bytes()).as_bytes());
     let at = "http://a.example.org/d/pool/a_1.deb";
-    arrive(&Arc::new(Generations::open(dir.path()).unwrap()), ROOT, &text, &list);
+    cache_metadata(&Arc::new(Generations::open(dir.path()).unwrap()), ROOT, &text, &list);
     let files = |part: &str| {
         let all = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap());
         all.filter(|file| file.file_name().to_string_lossy().contains(part)).map(|file| file.path()).collect::<Vec<_>>()
@@ -121,29 +119,29 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
             fs::write(&path, bytes).unwrap();
         }
         let generations = Arc::new(Generations::open(dir.path()).unwrap());
-        assert_eq!(promise(&generations, at), None, "{damaged}");
+        assert_eq!(checksum(&generations, at), None, "{damaged}");
         if damaged == ".list" {
-            assert!(generations.relearn(&root, [9; 32]).is_none(), "another is current");
+            assert!(generations.reparse_if_needed(&root, [9; 32]).is_none(), "another is current");
         }
-        let reading = generations.relearn(&root, object).unwrap();
-        assert!(generations.relearn(&root, object).is_none(), "it is being read");
+        let reading = generations.reparse_if_needed(&root, object).unwrap();
+        assert!(generations.reparse_if_needed(&root, object).is_none(), "it is being read");
         let listed = reading.read(text.as_bytes(), Timestamp(2)).unwrap();
-        let digest = Some(&listed[0].promise.digest);
-        if let Some(reading) = generations.arrived(&listed[0].url, [0; 32], digest) {
+        let digest = Some(&listed[0].checksum.digest);
+        if let Some(reading) = generations.on_metadata_cached(&listed[0].url, [0; 32], digest) {
             reading.read(list.as_bytes(), Timestamp(2)).unwrap();
         }
-        assert_eq!(promise(&generations, at), Some(7), "{damaged}");
-        assert!(generations.relearn(&root, object).is_none(), "it is whole again");
+        assert_eq!(checksum(&generations, at), Some(7), "{damaged}");
+        assert!(generations.reparse_if_needed(&root, object).is_none(), "it is whole again");
     }
     // The catalogue is damaged while in use, and the index is not supplied again. Only one rebuild is attempted.
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     fs::File::options().write(true).open(&files(".list")[0]).unwrap().set_len(0).unwrap();
-    assert_eq!(promise(&generations, at), None);
-    generations.relearn(&root, object).unwrap().read(text.as_bytes(), Timestamp(3)).unwrap();
-    assert!(generations.relearn(&root, object).is_none() && files(".list").is_empty());
+    assert_eq!(checksum(&generations, at), None);
+    generations.reparse_if_needed(&root, object).unwrap().read(text.as_bytes(), Timestamp(3)).unwrap();
+    assert!(generations.reparse_if_needed(&root, object).is_none() && files(".list").is_empty());
     let none = url("http://b.example.org/x.db");
-    assert!(generations.relearn(&none, [1; 32]).unwrap().read(&b"something else"[..], Timestamp(1)).is_err());
-    assert!(generations.relearn(&none, [1; 32]).is_none(), "it will never be one");
+    assert!(generations.reparse_if_needed(&none, [1; 32]).unwrap().read(&b"something else"[..], Timestamp(1)).is_err());
+    assert!(generations.reparse_if_needed(&none, [1; 32]).is_none(), "it will never be one");
 }
 
 #[test]
@@ -162,16 +160,16 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
         [(&database, "a-1/desc", desc(7)), (&apkindex, "APKINDEX", index), (&database, "a-1/desc", desc(8))]
     {
         let archive = archive(&[(name, &text)]);
-        let reading = generations.arrived(root, object(&archive), None).unwrap();
+        let reading = generations.on_metadata_cached(root, object(&archive), None).unwrap();
         assert_eq!(reading.read(&archive[..], Timestamp(1)).unwrap(), []);
-        assert!(generations.arrived(root, object(&archive), None).is_none(), "it is known");
+        assert!(generations.on_metadata_cached(root, object(&archive), None).is_none(), "it is known");
     }
     let again = Generations::open(dir.path()).unwrap();
     for generations in [&*generations, &again] {
-        assert_eq!((promise(generations, at), promise(generations, database.as_str())), (Some(8), None));
-        assert_eq!((promise(generations, apk.as_str()), generations.is_named(&apk)), (None, true));
+        assert_eq!((checksum(generations, at), checksum(generations, database.as_str())), (Some(8), None));
+        assert_eq!((checksum(generations, apk.as_str()), generations.is_listed(&apk)), (None, true));
     }
-    let reading = generations.arrived(&url("http://b.example.org/x.db"), [1; 32], None).unwrap();
+    let reading = generations.on_metadata_cached(&url("http://b.example.org/x.db"), [1; 32], None).unwrap();
     assert!(reading.read(&b"something else"[..], Timestamp(1)).is_err());
     assert_eq!(generations.status().len(), 2);
 }
@@ -181,9 +179,9 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let (same, other) = (packages(&[("p+p", 1)]), packages(&[("p+p", 2)]));
-    arrive(&generations, ROOT, &release(1, &same), &same);
-    arrive(&generations, "https://b.example.org/x/y/dists/t/InRelease", &release(2, &same), &same);
-    arrive(&generations, "http://c.example.org/dists/s/InRelease", &release(3, &other), &other);
+    cache_metadata(&generations, ROOT, &release(1, &same), &same);
+    cache_metadata(&generations, "https://b.example.org/x/y/dists/t/InRelease", &release(2, &same), &same);
+    cache_metadata(&generations, "http://c.example.org/dists/s/InRelease", &release(3, &other), &other);
     let at = url("http://a.example.org/d/pool/p%2Bp_1.deb");
     assert_eq!(generations.mirrors(&at), [url("https://b.example.org/x/y/pool/p%2Bp_1.deb")]);
     assert_eq!(generations.mirrors(&url("http://a.example.org/d/pool/none.deb")), []);
@@ -196,17 +194,18 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
 fn malformed_metadata_provides_no_checksums() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let reading = generations.arrived(&url(ROOT), [1; 32], None).unwrap();
+    let reading = generations.on_metadata_cached(&url(ROOT), [1; 32], None).unwrap();
     assert!(reading.read(&b"<html>"[..], Timestamp(1)).is_err());
     let list = packages(&[("a", 1)]);
-    arrive(&generations, ROOT, &release(1, &list), &list);
+    cache_metadata(&generations, ROOT, &release(1, &list), &list);
     let next = release(2, "torn");
     let object = *blake3::hash(next.as_bytes()).as_bytes();
-    let listed = generations.arrived(&url(ROOT), object, None).unwrap().read(next.as_bytes(), Timestamp(1)).unwrap();
-    let reading = generations.arrived(&listed[0].url, [0; 32], Some(&sha256(b"torn"))).unwrap();
+    let listed =
+        generations.on_metadata_cached(&url(ROOT), object, None).unwrap().read(next.as_bytes(), Timestamp(1)).unwrap();
+    let reading = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(b"torn"))).unwrap();
     assert!(reading.read(&b"torn"[..], Timestamp(1)).is_err());
-    assert_eq!(promise(&generations, "http://a.example.org/d/pool/a_1.deb"), None);
-    assert!(generations.patience(&url("http://a.example.org/d/pool/a_1.deb")).is_none());
+    assert_eq!(checksum(&generations, "http://a.example.org/d/pool/a_1.deb"), None);
+    assert!(generations.timeout(&url("http://a.example.org/d/pool/a_1.deb")).is_none());
 }
 
 #[tokio::test]
@@ -215,11 +214,11 @@ async fn top_level_metadata_requests_do_not_wait_for_parsing() {
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let list = packages(&[("a", 1)]);
     let text = release(1, &list);
-    let root = generations.arrived(&url(ROOT), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
+    let root = generations.on_metadata_cached(&url(ROOT), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
     let listed = root.read(text.as_bytes(), Timestamp(1)).unwrap();
-    let _reading = generations.arrived(&listed[0].url, [0; 32], Some(&sha256(list.as_bytes()))).unwrap();
+    let _reading = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(list.as_bytes()))).unwrap();
     let dists = "http://a.example.org/d/dists/s";
-    let now = |at: &str| futures_util::FutureExt::now_or_never(generations.promise(&url(at), |_| None));
+    let now = |at: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&url(at), |_| None));
     for name in ["InRelease", "Release", "Release.gpg"] {
         assert_eq!(now(&format!("{dists}/{name}")), Some(None), "{name}");
     }
@@ -232,7 +231,7 @@ fn parsing_an_index_does_not_block_other_repositories() {
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let index = archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
     let root = url("http://a.example.org/v3/main/APKINDEX.tar.gz");
-    let reading = generations.arrived(&root, *blake3::hash(&index).as_bytes(), None).unwrap();
+    let reading = generations.on_metadata_cached(&root, *blake3::hash(&index).as_bytes(), None).unwrap();
     // Hold the lock as if another repository were being added. The slow parsing must proceed without that lock.
     let other = generations.writing.lock();
     std::thread::scope(|scope| {
@@ -245,7 +244,7 @@ fn parsing_an_index_does_not_block_other_repositories() {
         assert!(is_done);
         read.join().unwrap().unwrap();
     });
-    assert!(generations.is_named(&url("http://a.example.org/v3/main/b-1.apk")));
+    assert!(generations.is_listed(&url("http://a.example.org/v3/main/b-1.apk")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -254,17 +253,17 @@ async fn requests_wait_briefly_for_index_being_parsed() {
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let list = packages(&[("a", 7)]);
     let first = packages(&[("b", 1)]);
-    arrive(&generations, ROOT, &release(1, &first), &first);
+    cache_metadata(&generations, ROOT, &release(1, &first), &first);
     let text = release(2, &list);
-    let root = generations.arrived(&url(ROOT), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
+    let root = generations.on_metadata_cached(&url(ROOT), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
     let listed = root.read(text.as_bytes(), Timestamp(1)).unwrap();
-    let reading = generations.arrived(&listed[0].url, [0; 32], Some(&sha256(list.as_bytes()))).unwrap();
+    let reading = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(list.as_bytes()))).unwrap();
     let at = url("http://a.example.org/d/pool/a_1.deb");
-    assert_eq!(generations.promise(&at, |_| None).await, None, "it takes too long");
-    let waiting = generations.promise(&at, |_| None);
+    assert_eq!(generations.expected_checksum(&at, |_| None).await, None, "it takes too long");
+    let waiting = generations.expected_checksum(&at, |_| None);
     let read = async { reading.read(list.as_bytes(), Timestamp(1)).unwrap() };
-    let (promise, _) = futures_util::future::join(waiting, read).await;
-    assert_eq!(promise.unwrap().size, Some(7));
+    let (checksum, _) = futures_util::future::join(waiting, read).await;
+    assert_eq!(checksum.unwrap().size, Some(7));
 }
 
 #[tokio::test(start_paused = true)]
@@ -272,18 +271,18 @@ async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let (first, second) = (packages(&[("a", 1)]), packages(&[("a", 2), ("b", 3)]));
-    arrive(&generations, ROOT, &release(1, &first), &first);
+    cache_metadata(&generations, ROOT, &release(1, &first), &first);
     let text = release(2, &second);
     let object = *blake3::hash(text.as_bytes()).as_bytes();
-    let reading = generations.arrived(&url(ROOT), object, None).unwrap();
+    let reading = generations.on_metadata_cached(&url(ROOT), object, None).unwrap();
     let list = url("http://a.example.org/d/dists/s/main/binary-amd64/Packages");
-    let of_client = generations.promise(&list, |_| Some(object));
+    let of_client = generations.expected_checksum(&list, |_| Some(object));
     let read = async {
-        tokio::time::sleep(2 * PATIENCE).await;
+        tokio::time::sleep(2 * TIMEOUT).await;
         reading.read(text.as_bytes(), Timestamp(2)).unwrap()
     };
-    let (promise, _) = futures_util::future::join(of_client, read).await;
-    assert_eq!(promise.unwrap().size, Some(second.len() as u64), "who has the second gets its list");
+    let (checksum, _) = futures_util::future::join(of_client, read).await;
+    assert_eq!(checksum.unwrap().size, Some(second.len() as u64), "who has the second gets its list");
 }
 
 #[test]
@@ -291,18 +290,18 @@ fn mirror_is_recognised_by_its_package_index() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let list = packages(&[("a", 7)]);
-    arrive(&generations, ROOT, &release(1, &list), &list);
+    cache_metadata(&generations, ROOT, &release(1, &list), &list);
     let (digest, at) = (sha256(list.as_bytes()), "http://b.example.org/x/pool/a_1.deb");
-    let arrived = |from: &str| generations.arrived(&url(from), [0; 32], Some(&digest)).is_some();
+    let arrived = |from: &str| generations.on_metadata_cached(&url(from), [0; 32], Some(&digest)).is_some();
     // An index at a different path than the one in `InRelease` does not identify a mirror.
-    assert!(!arrived("http://b.example.org/x/Packages") && promise(&generations, at).is_none());
+    assert!(!arrived("http://b.example.org/x/Packages") && checksum(&generations, at).is_none());
     assert!(!arrived("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "it has been read");
-    assert_eq!((promise(&generations, at), generations.root_of(&url(at))), (Some(7), Some(url(ROOT))));
+    assert_eq!((checksum(&generations, at), generations.root_of(&url(at))), (Some(7), Some(url(ROOT))));
     let first = url("http://a.example.org/d/pool/a_1.deb");
     assert_eq!((generations.mirrors(&first), generations.mirrors(&url(at))), (vec![url(at)], vec![first]));
-    assert_eq!(promise(&Generations::open(dir.path()).unwrap(), at), Some(7), "after a restart, too");
+    assert_eq!(checksum(&Generations::open(dir.path()).unwrap(), at), Some(7), "after a restart, too");
     generations.forget(&url(ROOT));
-    assert_eq!(promise(&generations, at), None);
+    assert_eq!(checksum(&generations, at), None);
 }
 
 #[test]
@@ -314,9 +313,13 @@ fn too_many_repositories_evict_the_least_used_and_their_files() {
     for n in 0..=ROOTS_MAX {
         let bytes = text(n);
         let object = *blake3::hash(bytes.as_bytes()).as_bytes();
-        generations.arrived(&at(n), object, None).unwrap().read(bytes.as_bytes(), Timestamp(n as u64)).unwrap();
+        generations
+            .on_metadata_cached(&at(n), object, None)
+            .unwrap()
+            .read(bytes.as_bytes(), Timestamp(n as u64))
+            .unwrap();
         // Keep the first repository in use so that it is not evicted.
-        generations.note_asked(&at(0), Timestamp(n as u64));
+        generations.record_request(&at(0), Timestamp(n as u64));
     }
     let known = |generations: &Generations| [0, 1, ROOTS_MAX / 2, ROOTS_MAX].map(|n| generations.knows(&at(n)));
     assert_eq!(known(&generations), [true, false, true, true]);

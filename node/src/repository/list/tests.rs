@@ -37,7 +37,7 @@ fn listed(form: Form, bytes: &[u8]) -> io::Result<Vec<Package>> {
 }
 
 /// Returns a realistic package index that includes the awkward cases of its format.
-fn right(form: Form) -> Vec<u8> {
+fn valid_index(form: Form) -> Vec<u8> {
     let text = match form {
         Form::Primary => {
             return format!(
@@ -91,7 +91,8 @@ fn check(packages: &[Package]) -> Result<(), TestCaseError> {
 
 #[test]
 fn realistic_indexes_are_parsed() {
-    let names = |form| listed(form, &right(form)).unwrap().into_iter().map(|package| package.path).collect::<Vec<_>>();
+    let names =
+        |form| listed(form, &valid_index(form)).unwrap().into_iter().map(|package| package.path).collect::<Vec<_>>();
     assert_eq!(names(Form::Primary), ["Packages/a/a.rpm"]);
     assert_eq!(names(Form::Packages), ["pool/a.deb"]);
     assert_eq!(names(Form::Sources), ["pool/a.dsc", "pool/a.tar.xz"]);
@@ -147,7 +148,7 @@ proptest! {
 
     #[test]
     fn corrupt_index_yields_valid_packages_or_error(form in prop::sample::select(&FORMS[..]), how in prop::collection::vec(damage(), 1..4)) {
-        let mut bytes = right(form);
+        let mut bytes = valid_index(form);
         how.iter().for_each(|damage| damage.apply(&mut bytes));
         if let Ok(packages) = listed(form, &bytes) {
             check(&packages)?;

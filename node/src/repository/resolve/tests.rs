@@ -28,7 +28,7 @@ impl Short<'_> {
     /// Resolves `wanted` and formats the selected packages, followed by a dash and any missing dependencies.
     fn resolved(&self, wanted: &[&str]) -> String {
         let resolution = resolve(self, self.0, None, wanted);
-        assert!(!resolution.is_cut);
+        assert!(!resolution.is_truncated);
         let ids = resolution.packages.iter().map(|index| self.1[*index].0.to_owned());
         let missing = resolution.missing.iter().map(|missing| match &missing.needed_by {
             Some(by) => format!("{} for {by}", missing.what),
@@ -184,9 +184,9 @@ fn wildcard_patterns_match_package_names() {
         ("?lc", "lc", false),
         ("v?*c", "vc", false),
     ] {
-        assert_eq!(fits(pattern, name), expected, "{pattern} {name}");
+        assert_eq!(matches_pattern(pattern, name), expected, "{pattern} {name}");
     }
-    assert!(!fits(&"*a".repeat(200), &"a".repeat(199)));
+    assert!(!matches_pattern(&"*a".repeat(200), &"a".repeat(199)));
 }
 
 /// A worst-case index: each package requires `x` with a different version bound, and every package provides `x` in a
@@ -201,7 +201,7 @@ impl Packages for Hostile {
     fn package(&self, index: usize) -> Option<Package<'_>> {
         let name = &self.0[index];
         let relation = Relation { name: "x", bounds: vec![(Comparison::Less, name)] };
-        let needs = vec![Need { any_of: vec![relation], is_optional: false }];
+        let needs = vec![Dependency { any_of: vec![relation], is_optional: false }];
         let provides = vec![Provided { name: "x", version: Some("9") }];
         Some(Package { name, version: "1", arch: "x86_64", provides, needs })
     }
@@ -211,11 +211,11 @@ impl Packages for Hostile {
 fn worst_case_index_stops_at_resolver_limits() {
     let list = |count: u32| Hostile((0..count).map(|i| format!("0.{i}")).collect());
     let many = resolve(&list(CHOSEN_MAX as u32 + 9), words(Family::Deb), None, &["*"]);
-    assert_eq!((many.packages.len(), many.is_cut), (CHOSEN_MAX, true));
+    assert_eq!((many.packages.len(), many.is_truncated), (CHOSEN_MAX, true));
     let dear = resolve(&list(5_000), words(Family::Deb), None, &["*"]);
-    assert_eq!((dear.packages.len(), dear.missing.len() < MISSING_MAX, dear.is_cut), (5_000, true, true));
+    assert_eq!((dear.packages.len(), dear.missing.len() < MISSING_MAX, dear.is_truncated), (5_000, true, true));
     let few = resolve(&list(500), words(Family::Deb), None, &["*"]);
-    assert_eq!((few.packages.len(), few.missing.len(), few.is_cut), (500, 500, false));
+    assert_eq!((few.packages.len(), few.missing.len(), few.is_truncated), (500, 500, false));
 }
 
 /// Converts `NAME`, `NAME=VERSION` or `NAME>=VERSION` to the family's syntax and appends the family's separator.
@@ -249,7 +249,7 @@ proptest! {
         let missing: HashSet<&str> = resolution.missing.iter().map(|missing| &*missing.what).collect();
         let chosen: Vec<_> = resolution.packages.iter().filter_map(|index| list.package(*index)).collect();
         for need in chosen.iter().flat_map(|package| &package.needs) {
-            let met = chosen.iter().any(|package| need.any_of.iter().any(|relation| package.meets(list.0, relation)));
+            let met = chosen.iter().any(|package| need.any_of.iter().any(|relation| package.satisfies(list.0, relation)));
             prop_assert!(met || missing.contains(&*need.to_string()), "{}", need);
         }
         let all: HashSet<_> = resolution.packages.iter().collect();

@@ -4,7 +4,7 @@ const MONDAY: &str = "Mon, 02 Jan 2023 03:04:05 GMT";
 const SUNDAY: &str = "Sun, 01 Jan 2023 03:04:05 GMT";
 const TUESDAY: &str = "Tue, 03 Jan 2023 03:04:05 GMT";
 
-fn fields(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
     let mut map = HeaderMap::new();
     for (name, value) in pairs {
         map.append(HeaderName::from_static(name), HeaderValue::from_static(value));
@@ -13,13 +13,13 @@ fn fields(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
 }
 
 fn get(request: &[(&'static str, &'static str)], stored: &HeaderMap) -> Condition {
-    evaluate(&Method::GET, &fields(request), StatusCode::OK, stored)
+    evaluate(&Method::GET, &headers(request), StatusCode::OK, stored)
 }
 
 #[test]
 fn preconditions_are_evaluated_in_the_order_of_rfc9110_13_2_2() {
     use Condition::*;
-    let stored = fields(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
+    let stored = headers(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
     for (request, condition) in [
         (&[][..], Full),
         // These cases cover `If-Match` (RFC 9110 13.1.1).
@@ -62,14 +62,14 @@ fn preconditions_are_evaluated_in_the_order_of_rfc9110_13_2_2() {
 
 #[test]
 fn comma_inside_etag_is_not_a_separator() {
-    let stored = fields(&[("etag", "\"a,b\"")]);
+    let stored = headers(&[("etag", "\"a,b\"")]);
     assert_eq!(get(&[("if-none-match", "\"x\", \"a,b\"")], &stored), Condition::NotModified);
     assert_eq!(get(&[("if-none-match", "\"a\", \"b\"")], &stored), Condition::Full);
 }
 
 #[test]
 fn backslash_inside_etag_is_not_an_escape() {
-    let stored = fields(&[("etag", "\"a\\\"")]);
+    let stored = headers(&[("etag", "\"a\\\"")]);
     assert_eq!(get(&[("if-none-match", "\"a\\\"")], &stored), Condition::NotModified);
     assert_eq!(get(&[("if-none-match", "\"x\\\", \"a\\\"")], &stored), Condition::NotModified);
     assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), Condition::Full);
@@ -77,7 +77,7 @@ fn backslash_inside_etag_is_not_an_escape() {
 
 #[test]
 fn response_without_validators_matches_only_wildcard() {
-    let stored = fields(&[]);
+    let stored = headers(&[]);
     assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), Condition::Full);
     assert_eq!(get(&[("if-none-match", "*")], &stored), Condition::NotModified);
     assert_eq!(get(&[("if-modified-since", MONDAY)], &stored), Condition::Full);
@@ -88,9 +88,9 @@ fn response_without_validators_matches_only_wildcard() {
 
 #[test]
 fn not_modified_requires_get_or_head_and_success_status() {
-    let stored = fields(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
-    let none_match = fields(&[("if-none-match", "\"a\"")]);
-    let since = fields(&[("if-modified-since", MONDAY)]);
+    let stored = headers(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
+    let none_match = headers(&[("if-none-match", "\"a\"")]);
+    let since = headers(&[("if-modified-since", MONDAY)]);
     for (method, request, status, condition) in [
         (Method::HEAD, &none_match, StatusCode::OK, Condition::NotModified),
         (Method::PUT, &none_match, StatusCode::OK, Condition::PreconditionFailed),
@@ -105,9 +105,9 @@ fn not_modified_requires_get_or_head_and_success_status() {
 
 #[test]
 fn if_range_requires_strong_etag_or_exact_date_rfc9110_13_1_5() {
-    let stored = fields(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
-    let weak = fields(&[("etag", "W/\"a\""), ("last-modified", MONDAY)]);
-    let dated = fields(&[("last-modified", MONDAY)]);
+    let stored = headers(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
+    let weak = headers(&[("etag", "W/\"a\""), ("last-modified", MONDAY)]);
+    let dated = headers(&[("last-modified", MONDAY)]);
     for (condition, head, counts) in [
         ("\"a\"", &stored, true),
         ("\"b\"", &stored, false),
@@ -123,17 +123,17 @@ fn if_range_requires_strong_etag_or_exact_date_rfc9110_13_1_5() {
         ("yesterday", &dated, false),
         ("", &dated, false),
     ] {
-        assert_eq!(range_counts(&fields(&[("if-range", condition)]), head), counts, "{condition} {head:?}");
+        assert_eq!(range_applies(&headers(&[("if-range", condition)]), head), counts, "{condition} {head:?}");
     }
-    assert!(range_counts(&fields(&[]), &stored));
-    assert!(!range_counts(&fields(&[("if-range", "\"a\""), ("if-range", "\"a\"")]), &stored));
-    assert!(!range_counts(&fields(&[("if-range", MONDAY)]), &fields(&[])));
+    assert!(range_applies(&headers(&[]), &stored));
+    assert!(!range_applies(&headers(&[("if-range", "\"a\""), ("if-range", "\"a\"")]), &stored));
+    assert!(!range_applies(&headers(&[("if-range", MONDAY)]), &headers(&[])));
 }
 
 proptest::proptest! {
     #[test]
     fn arbitrary_precondition_never_matches_unrelated_etag(text in "[ -~]{0,40}") {
-        let stored = fields(&[("etag", "\"a-tag-that-no-text-hits-by-chance-because-it-is-long\"")]);
+        let stored = headers(&[("etag", "\"a-tag-that-no-text-hits-by-chance-because-it-is-long\"")]);
         for name in [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE] {
             let mut request = HeaderMap::new();
             if let Ok(value) = HeaderValue::from_str(&text) {
@@ -142,7 +142,7 @@ proptest::proptest! {
             let condition = evaluate(&Method::GET, &request, StatusCode::OK, &stored);
             proptest::prop_assert!(condition != Condition::NotModified || cache_control::tags(&text).any(|m| m == "*"));
             if name == IF_RANGE && request.contains_key(IF_RANGE) {
-                proptest::prop_assert!(!range_counts(&request, &stored));
+                proptest::prop_assert!(!range_applies(&request, &stored));
             }
         }
     }
@@ -154,6 +154,6 @@ proptest::proptest! {
         let request = HeaderMap::from_iter([(IF_NONE_MATCH, tag.clone())]);
         let range = HeaderMap::from_iter([(IF_RANGE, tag.clone())]);
         proptest::prop_assert_eq!(evaluate(&Method::GET, &request, StatusCode::OK, &stored), Condition::NotModified);
-        proptest::prop_assert!(range_counts(&range, &stored));
+        proptest::prop_assert!(range_applies(&range, &stored));
     }
 }

@@ -1,14 +1,14 @@
-use super::super::fields;
+use super::super::headers;
 use super::*;
 use crate::os::clock::Timestamp;
 
 const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
 const ELEVEN: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
 const NOON_AT: Timestamp = Timestamp(1_672_660_800_000);
-const AT_ONCE: Exchange = Exchange { asked_at: NOON_AT, answered_at: NOON_AT };
+const AT_ONCE: ExchangeTimes = ExchangeTimes { requested_at: NOON_AT, responded_at: NOON_AT };
 
-fn answer(status: u16, pairs: &[(&'static str, &'static str)]) -> Result<(), NotStored> {
-    storable(&HeaderMap::new(), StatusCode::from_u16(status).unwrap(), &fields(pairs))
+fn storable_with(status: u16, pairs: &[(&'static str, &'static str)]) -> Result<(), NotStored> {
+    storable(&HeaderMap::new(), StatusCode::from_u16(status).unwrap(), &headers(pairs))
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn response_is_cached_only_if_status_and_headers_permit_rfc9111_3() {
         (200, &[FRESH, ("set-cookie", "a=b")], Err(NotStored::Cookie)),
         (200, &[("cache-control", "public, max-age=60"), ("set-cookie", "a=b")], Ok(())),
     ] {
-        assert_eq!(answer(status, pairs), stored, "{status} {pairs:?}");
+        assert_eq!(storable_with(status, pairs), stored, "{status} {pairs:?}");
     }
 }
 
@@ -71,8 +71,8 @@ fn request_no_store_or_credentials_restrict_caching_rfc9111_3() {
         (&[("cookie", "a=b")], fresh, Err(NotStored::Cookie)),
         (&[("cookie", "a=b")], "max-age=60, public", Ok(())),
     ] {
-        let fields_of = fields(&[("cache-control", control)]);
-        assert_eq!(storable(&fields(request), StatusCode::OK, &fields_of), stored, "{request:?} {control}");
+        let headers_of = headers(&[("cache-control", control)]);
+        assert_eq!(storable(&headers(request), StatusCode::OK, &headers_of), stored, "{request:?} {control}");
     }
 }
 
@@ -88,14 +88,14 @@ fn request_with_credentials_gets_only_shareable_responses_rfc9111_3_5() {
         (&[("cookie", "a=b")], &[("last-modified", ELEVEN), ("cache-control", "public")], true),
         (&[("cookie", "a=b"), ("authorization", "Basic eA==")], &[("cache-control", "max-age=60")], false),
     ] {
-        assert_eq!(may_be_shared_with(&fields(request), &fields(stored)), shared, "{request:?} {stored:?}");
+        assert_eq!(may_be_shared_with(&headers(request), &headers(stored)), shared, "{request:?} {stored:?}");
     }
 }
 
 #[test]
 fn client_specific_headers_are_not_cached_rfc9111_3_1() {
-    let kept = kept_fields(
-        &fields(&[
+    let kept = stored_headers(
+        &headers(&[
             ("cache-control", "max-age=60, private=\"x-user\", no-cache=\"x-once\""),
             ("x-user", "1"),
             ("x-once", "1"),
@@ -110,7 +110,7 @@ fn client_specific_headers_are_not_cached_rfc9111_3_1() {
         ]),
         AT_ONCE,
     );
-    let expected = fields(&[
+    let expected = headers(&[
         ("cache-control", "max-age=60, private=\"x-user\", no-cache=\"x-once\""),
         ("x-all", "1"),
         ("x-all", "2"),
@@ -124,14 +124,14 @@ fn client_specific_headers_are_not_cached_rfc9111_3_1() {
 
 #[test]
 fn missing_date_is_set_to_arrival_time_rfc9110_6_6_1() {
-    let expected = fields(&[("date", NOON), ("age", "0")]);
-    assert_eq!(kept_fields(&fields(&[]), AT_ONCE), expected);
-    assert_eq!(kept_fields(&fields(&[("date", "today")]), AT_ONCE), expected);
+    let expected = headers(&[("date", NOON), ("age", "0")]);
+    assert_eq!(stored_headers(&headers(&[]), AT_ONCE), expected);
+    assert_eq!(stored_headers(&headers(&[("date", "today")]), AT_ONCE), expected);
 }
 
 #[test]
 fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
-    let stored = fields(&[
+    let stored = headers(&[
         ("etag", "\"a\""),
         ("content-encoding", "gzip"),
         ("expires", ELEVEN),
@@ -140,7 +140,7 @@ fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
         ("x", "1"),
         ("x", "2"),
     ]);
-    let answer = fields(&[
+    let response = headers(&[
         ("content-encoding", "br"),
         ("content-length", "0"),
         ("cache-control", "max-age=60"),
@@ -148,7 +148,7 @@ fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
         ("date", NOON),
         ("x", "3"),
     ]);
-    let expected = fields(&[
+    let expected = headers(&[
         ("etag", "\"a\""),
         ("content-encoding", "gzip"),
         ("cache-control", "max-age=60"),
@@ -156,16 +156,16 @@ fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
         ("age", "0"),
         ("x", "3"),
     ]);
-    assert_eq!(updated(&stored, &answer, AT_ONCE), expected);
+    assert_eq!(updated(&stored, &response, AT_ONCE), expected);
 }
 
 proptest::proptest! {
     #[test]
     fn set_cookie_is_never_cached(line in "[a-z=\", -]{0,40}", value in "[a-z0-9]{1,8}") {
-        let mut head = fields(&[("set-cookie", "a=b")]);
+        let mut head = headers(&[("set-cookie", "a=b")]);
         head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
         head.extend(HeaderValue::from_str(&value).ok().map(|v| (AGE, v)));
-        let kept = kept_fields(&head, AT_ONCE);
+        let kept = stored_headers(&head, AT_ONCE);
         proptest::prop_assert!(!kept.contains_key("set-cookie"));
         proptest::prop_assert!(kept.contains_key(DATE) && kept.contains_key(AGE));
     }
@@ -174,7 +174,7 @@ proptest::proptest! {
     fn no_store_or_private_response_is_never_cached(
         line in "(max-age=9|public|s-maxage=9|must-revalidate|x=\"y\")(, ?etag){0,2}, ?(no-store|private)(, ?public)?",
     ) {
-        let mut head = fields(&[("etag", "\"a\"")]);
+        let mut head = headers(&[("etag", "\"a\"")]);
         head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
         proptest::prop_assert!(head.contains_key(CACHE_CONTROL));
         proptest::prop_assert!(storable(&HeaderMap::new(), StatusCode::OK, &head).is_err());
@@ -218,7 +218,7 @@ fn successful_unsafe_request_invalidates_same_origin_urls_rfc9111_4_4() {
     ] {
         let method = method.parse().unwrap();
         let status = StatusCode::from_u16(status).unwrap();
-        let got = invalidated(&method, &Url::parse(A).unwrap(), status, &fields(pairs), resolve);
+        let got = invalidated(&method, &Url::parse(A).unwrap(), status, &headers(pairs), resolve);
         assert_eq!(got.iter().map(Url::as_str).collect::<Vec<_>>(), gone, "{method} {status} {pairs:?}");
     }
 }

@@ -14,14 +14,14 @@ use super::*;
 use crate::config::{self, ClientNetwork, Window};
 use crate::content::Url;
 use crate::family::{cache_key, classify};
-use crate::fetch::tests::handles_in;
+use crate::fetch::tests::services_in;
 use crate::os::clock::Clock;
 use crate::os::tasks;
-use crate::proxy::{Asked, Proxy};
+use crate::proxy::{ClientRequest, Proxy};
 use crate::server::client::ClientService;
-use crate::server::pages::tests::Fake;
-use crate::server::redirected::Hosts;
-use crate::store::{Head, Plan, Store};
+use crate::server::pages::tests::FakeNode;
+use crate::server::redirected::ProbedHosts;
+use crate::store::{Head, ObjectPlan, Store};
 use crate::telemetry::metrics::{self, SiteCounts};
 use crate::telemetry::status::{self, Health};
 
@@ -53,14 +53,14 @@ impl Node {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let mut handles = handles_in(&dir, &clock);
-        handles.options.freshness.package = Window::For(Duration::from_secs(1000));
+        let mut services = services_in(&dir, &clock);
+        services.options.freshness.package = Window::For(Duration::from_secs(1000));
         let (store, telemetry, repos) =
-            (handles.store.clone(), handles.telemetry.clone(), handles.options.repos.clone());
-        let proxy = Proxy::new(handles);
+            (services.store.clone(), services.telemetry.clone(), services.options.repos.clone());
+        let proxy = Proxy::new(services);
         let allow = vec![ClientNetwork::Net("127.0.0.0/8".parse().unwrap())];
         let clients = config::Clients { allow, connect_ports: Vec::new() };
-        let operations = Arc::new(Fake::default());
+        let operations = Arc::new(FakeNode::default());
         let service = Arc::new(ClientService {
             proxy,
             repos,
@@ -69,7 +69,7 @@ impl Node {
             operations,
             name: "lab1".into(),
             clock: clock.clone(),
-            hosts: Hosts::default(),
+            hosts: ProbedHosts::default(),
             read_ahead: Default::default(),
         });
         let node = Self { service, store, clock, _dir: dir };
@@ -82,15 +82,16 @@ impl Node {
 
     fn put(&self, size: u64) {
         let url = Url::parse(&url(size)).unwrap();
-        let mut fields = HeaderMap::new();
-        fields.insert("content-type", HeaderValue::from_static("application/vnd.debian.binary-package"));
-        fields.insert("x-seen-by", HeaderValue::from_static("nobody"));
+        let mut headers = HeaderMap::new();
+        headers.insert("content-type", HeaderValue::from_static("application/vnd.debian.binary-package"));
+        headers.insert("x-seen-by", HeaderValue::from_static("nobody"));
         if size == SIZES[1] {
-            fields.insert("expires", HeaderValue::from_static("Fri, 01 Jan 2100 00:00:00 GMT"));
+            headers.insert("expires", HeaderValue::from_static("Fri, 01 Jan 2100 00:00:00 GMT"));
         }
-        let head = Head { status: http::StatusCode::OK, fields };
+        let head = Head { status: http::StatusCode::OK, headers };
         let class = classify(&url).class;
-        let plan = Plan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
+        let plan =
+            ObjectPlan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
         let growing = self.store.begin(plan).unwrap();
         growing.write_at(0, &content(size)).unwrap();
         growing.seal(size).unwrap();
@@ -100,13 +101,13 @@ impl Node {
     /// The first answer from the store is what is remembered.
     async fn remember(&self, size: u64) {
         let (url, uri) = (Url::parse(&url(size)).unwrap(), url(size).parse::<Uri>().unwrap());
-        let mut fields = HeaderMap::new();
-        fields.insert("host", HeaderValue::from_static("example.org"));
-        let line = LineRef::of(&Method::GET, &uri, &fields).map(LineRef::to_line);
+        let mut headers = HeaderMap::new();
+        headers.insert("host", HeaderValue::from_static("example.org"));
+        let line = RequestLineRef::of(&Method::GET, &uri, &headers).map(RequestLineRef::to_line);
         assert!(line.is_some());
         let (key, sources) = (cache_key(&url), vec![url.clone()]);
-        let asked = Asked { method: Method::GET, key, sources, url, fields, line, client: None };
-        assert_eq!(self.service.proxy.answer(asked, None).await.status, 200);
+        let asked = ClientRequest { method: Method::GET, key, sources, url, headers, line, client: None };
+        assert_eq!(self.service.proxy.handle(asked, None).await.status, 200);
     }
 
     /// Both ends of a connection.
@@ -118,13 +119,13 @@ impl Node {
         (client, stream, theirs)
     }
 
-    fn answered(&self) -> u64 {
+    fn response_count(&self) -> u64 {
         self.service.telemetry.traffic().hits
     }
 }
 
 /// An answer and its body.
-async fn answer(stream: &mut (impl AsyncReadExt + Unpin), with_body: bool) -> (String, Vec<u8>) {
+async fn read_response(stream: &mut (impl AsyncReadExt + Unpin), with_body: bool) -> (String, Vec<u8>) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
@@ -139,7 +140,7 @@ async fn answer(stream: &mut (impl AsyncReadExt + Unpin), with_body: bool) -> (S
 #[tokio::test]
 async fn plain_requests_are_answered_and_the_rest_is_handed_over_byte_for_byte() {
     let node = Node::new().await;
-    let before = node.answered();
+    let before = node.response_count();
     let (client, mut stream, mut theirs) = node.connection().await;
     let rest =
         format!("GET {} HTTP/1.1\r\nHost: example.org\r\nRange: bytes=0-9\r\n\r\n{}half a", url(5000), plain(5000));
@@ -149,7 +150,7 @@ async fn plain_requests_are_answered_and_the_rest_is_handed_over_byte_for_byte()
         }
         theirs.write_all(rest.as_bytes()).await.unwrap();
         for size in &SIZES[..4] {
-            let (head, body) = answer(&mut theirs, true).await;
+            let (head, body) = read_response(&mut theirs, true).await;
             assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
             for line in ["Content-Type: application/vnd.debian.binary-package", "X-Seen-By: nobody", "Age: 0"] {
                 assert_eq!(head.lines().filter(|l| *l == line).count(), 1, "{line}: {head}");
@@ -160,20 +161,20 @@ async fn plain_requests_are_answered_and_the_rest_is_handed_over_byte_for_byte()
         theirs.shutdown().await.unwrap();
         rest
     });
-    let mut fast = FastPath::new(&client, &mut stream, Crowd::new(1));
+    let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
     assert_eq!(std::future::poll_fn(|cx| fast.poll(cx)).await, End::PassedToHyper);
     let mut left = Vec::new();
     stream.read_to_end(&mut left).await.unwrap();
     assert_eq!(String::from_utf8(left).unwrap(), reader.await.unwrap());
-    assert_eq!(node.answered() - before, 4);
+    assert_eq!(node.response_count() - before, 4);
 }
 
 #[tokio::test]
 async fn what_is_not_simple_is_handed_over() {
     let node = Node::new().await;
     let hot = url(5000);
-    let get = |line: &str, fields: &str| format!("{line}\r\nHost: example.org\r\n{fields}\r\n");
-    let many: String = (0..FIELDS_MAX).map(|_| "Accept: */*\r\n").collect();
+    let get = |line: &str, headers: &str| format!("{line}\r\nHost: example.org\r\n{headers}\r\n");
+    let many: String = (0..HEADERS_MAX).map(|_| "Accept: */*\r\n").collect();
     let long = format!("Referer: {}\r\n", "r".repeat(INPUT_MAX));
     for request in [
         plain(SIZES[4]),
@@ -194,16 +195,16 @@ async fn what_is_not_simple_is_handed_over() {
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into(),
         "\u{16}\u{3}\u{1}\0\u{5}hello".into(),
     ] {
-        let before = node.answered();
+        let before = node.response_count();
         let (client, mut stream, mut theirs) = node.connection().await;
         theirs.write_all(request.as_bytes()).await.unwrap();
         theirs.shutdown().await.unwrap();
-        let mut fast = FastPath::new(&client, &mut stream, Crowd::new(1));
+        let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
         assert_eq!(std::future::poll_fn(|cx| fast.poll(cx)).await, End::PassedToHyper, "{request}");
         let mut left = Vec::new();
         stream.read_to_end(&mut left).await.unwrap();
         assert_eq!(String::from_utf8(left).unwrap(), request);
-        assert_eq!(node.answered(), before, "{request}");
+        assert_eq!(node.response_count(), before, "{request}");
     }
 }
 
@@ -214,7 +215,7 @@ async fn what_needs_a_question_or_a_disk_is_handed_over() {
         let (client, mut stream, mut theirs) = node.connection().await;
         theirs.write_all(plain(20_000).as_bytes()).await.unwrap();
         theirs.shutdown().await.unwrap();
-        let mut fast = FastPath::new(&client, &mut stream, Crowd::new(1));
+        let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
         std::future::poll_fn(|cx| fast.poll(cx)).await
     };
     assert_eq!(end().await, End::Closed, "the client goes after its answer");
@@ -240,10 +241,10 @@ async fn a_client_that_does_not_read_holds_what_it_is_sent_and_gets_all_of_it() 
     let size = OBJECT_MAX;
     let count = 100;
     theirs.write_all(plain(size).repeat(count).as_bytes()).await.unwrap();
-    let mut fast = FastPath::new(&client, &mut stream, Crowd::new(1));
+    let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
     // Nobody reads: at some time the kernel takes no more.
     let mut turns = 0;
-    while fast.is_between_answers() {
+    while fast.is_between_responses() {
         let end = std::future::poll_fn(|cx| Poll::Ready(fast.poll(cx))).await;
         assert!(end.is_pending());
         turns += 1;
@@ -256,7 +257,7 @@ async fn a_client_that_does_not_read_holds_what_it_is_sent_and_gets_all_of_it() 
     let reader = tasks::spawn("test", async move {
         let wanted = content(size);
         for _ in 0..count {
-            assert!(answer(&mut theirs, true).await.1 == wanted);
+            assert!(read_response(&mut theirs, true).await.1 == wanted);
         }
     });
     assert_eq!(std::future::poll_fn(|cx| fast.poll(cx)).await, End::Closed);
@@ -268,8 +269,8 @@ async fn a_client_that_goes_in_the_middle_is_counted_so() {
     let node = Node::new().await;
     let (client, mut stream, mut theirs) = node.connection().await;
     theirs.write_all(plain(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
-    let mut fast = FastPath::new(&client, &mut stream, Crowd::new(1));
-    while fast.is_between_answers() {
+    let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
+    while fast.is_between_responses() {
         assert!(std::future::poll_fn(|cx| Poll::Ready(fast.poll(cx))).await.is_pending());
         tokio::task::yield_now().await;
     }
@@ -283,10 +284,10 @@ async fn a_client_that_goes_in_the_middle_is_counted_so() {
 #[tokio::test(start_paused = true)]
 async fn who_does_not_ask_is_not_waited_for() {
     let clock = Clock::manual(Timestamp(0));
-    let mut patience = IdleTimer {
-        crowd: Crowd::new(1),
+    let mut timeout = IdleTimer {
+        limiter: ConnectionLimiter::new(1),
         idle_since: clock.now(),
-        timer: Box::pin(tokio::time::sleep(CROWDED_PATIENCE)),
+        timer: Box::pin(tokio::time::sleep(HEAD_TIMEOUT_WHEN_FULL)),
         is_armed: false,
     };
     let start = Instant::now();
@@ -295,10 +296,10 @@ async fn who_does_not_ask_is_not_waited_for() {
     std::future::poll_fn(|cx| {
         clock.advance(start.elapsed().saturating_sub(clock.now().since(Timestamp(0))));
         while let Some(at) = next.filter(|at| start.elapsed() >= *at) {
-            patience.idle_since = Timestamp(0) + at;
+            timeout.idle_since = Timestamp(0) + at;
             next = asked.next();
         }
-        let over = patience.poll(cx, || clock.now());
+        let over = timeout.poll(cx, || clock.now());
         if over.is_pending() && next.is_some() {
             // A request comes.
             let waker = cx.waker().clone();
@@ -320,10 +321,11 @@ async fn when_all_places_are_taken_idle_clients_leave_and_the_next_is_told() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (_stop, stopping) = watch::channel(false);
-    let service = tasks::spawn("service", node.service.clone().serve_crowd(Crowd::new(1), listener, stopping));
+    let service =
+        tasks::spawn("service", node.service.clone().accept_connections(ConnectionLimiter::new(1), listener, stopping));
     let mut first = TcpStream::connect(address).await.unwrap();
     first.write_all(plain(5000).as_bytes()).await.unwrap();
-    answer(&mut first, true).await;
+    read_response(&mut first, true).await;
     // The first only idles: it goes, and the second is served.
     let mut second = TcpStream::connect(address).await.unwrap();
     second.write_all(plain(5000).as_bytes()).await.unwrap();
@@ -336,13 +338,13 @@ async fn when_all_places_are_taken_idle_clients_leave_and_the_next_is_told() {
             }
         }
     });
-    assert!(answer(&mut second, true).await.0.starts_with("HTTP/1.1 200 OK"));
+    assert!(read_response(&mut second, true).await.0.starts_with("HTTP/1.1 200 OK"));
     assert_eq!(first.read(&mut [0]).await.unwrap(), 0);
     // The second does not read what it has asked for, and is not idle.
     second.write_all(plain(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
     let mut third = TcpStream::connect(address).await.unwrap();
     third.write_all(plain(5000).as_bytes()).await.unwrap();
-    let (head, body) = answer(&mut third, true).await;
+    let (head, body) = read_response(&mut third, true).await;
     assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
     assert!(String::from_utf8(body).unwrap().contains("all 1 client connections of this node are in use"));
     assert!(node.service.telemetry.failures()[0].what.contains("client connections"));
@@ -390,7 +392,7 @@ fn rows_of_requests_by_both_paths() {
                     1 => (200, &[][..]),
                     _ => (200, &whole[..]),
                 };
-                let (head, body) = answer(&mut reading, kind != 1).await;
+                let (head, body) = read_response(&mut reading, kind != 1).await;
                 assert!(head.starts_with(&format!("HTTP/1.1 {status} ")) && body == wanted, "{kind} {head}");
             }
             drop(writer.await.unwrap());
@@ -406,8 +408,8 @@ proptest! {
         let text: String = sizes.iter().map(|which| plain(SIZES[*which])).collect();
         let first = plain(SIZES[sizes[0]]).len();
         for end in 0..text.len() {
-            let mut fields = [MaybeUninit::uninit(); FIELDS_MAX];
-            match Plain::read(&text.as_bytes()[..end], &mut fields) {
+            let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
+            match PlainRequest::read(&text.as_bytes()[..end], &mut headers) {
                 Some(Status::Partial) => prop_assert!(end < first),
                 Some(Status::Complete((_, len))) => prop_assert!(end >= first && len == first),
                 None => prop_assert!(false, "it is plain"),

@@ -16,18 +16,18 @@ use crate::upstream::Upstreams;
 
 /// Timeout for connecting, and for responses that need no upstream request. It is short so that a browser can show its
 /// error page or try another proxy.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This header lists the client's address, followed by that of each proxy except the last.
 const FORWARDED_FOR: &str = "X-Forwarded-For";
 
-pub struct Central {
+pub struct CentralProxyClient {
     address: config::HostPort,
     client_address: ClientAddress,
     upstreams: Upstreams,
 }
 
-impl Central {
+impl CentralProxyClient {
     /// Returns `None` if no central proxy is configured.
     pub fn new(config: &config::CentralProxy, upstreams: Upstreams) -> Option<Self> {
         let (address, client_address) = (config.address.clone()?, config.client_address);
@@ -42,24 +42,24 @@ impl Central {
         let mut stream = self.connect().await?;
         let here = stream.local_addr().unwrap_or_else(|_| SocketAddr::from(([127, 0, 0, 1], 0)));
         // Request the proxy's own name with `only-if-cached`, so that it needs no other server to respond.
-        let question =
+        let query =
             format!("HEAD http://{0}/ HTTP/1.1\r\nHost: {0}\r\nCache-Control: only-if-cached\r\n\r\n", self.address);
-        let request = self.signed(question.into(), here.ip());
-        let mut answer = vec![0; 8 * 1024];
-        let asking = async {
-            stream.write_all(&[self.introduction(here, here).as_bytes(), &request].concat()).await?;
-            stream.read(&mut answer).await
+        let request = self.forwarded_head(query.into(), here.ip());
+        let mut response = vec![0; 8 * 1024];
+        let probe = async {
+            stream.write_all(&[self.connection_preamble(here, here).as_bytes(), &request].concat()).await?;
+            stream.read(&mut response).await
         };
-        match timeout(PATIENCE, asking).await {
-            Ok(Ok(read)) if read > 0 => match Head::read(&answer[..read]).and_then(|(head, _)| head.status()) {
-                Some(400) => Err(self.broke_off("the proxy rejected the forwarded client address (400)")),
+        match timeout(TIMEOUT, probe).await {
+            Ok(Ok(read)) if read > 0 => match Head::read(&response[..read]).and_then(|(head, _)| head.status()) {
+                Some(400) => Err(self.interrupted_fault("the proxy rejected the forwarded client address (400)")),
                 _ => Ok(()),
             },
-            Ok(_) => Err(self.broke_off(&format!(
+            Ok(_) => Err(self.interrupted_fault(&format!(
                 "the proxy closed the connection from {} without a response",
                 here.ip().to_canonical()
             ))),
-            Err(_) => Err(self.hangs()),
+            Err(_) => Err(self.timeout_fault()),
         }
     }
 
@@ -68,12 +68,12 @@ impl Central {
     /// # Errors
     /// Fails if the proxy is unreachable.
     pub(super) async fn connect(&self) -> Result<TcpStream, Fault> {
-        self.upstreams.dial_central(&self.address, &self.name(), PATIENCE).await
+        self.upstreams.dial_central(&self.address, &self.name(), TIMEOUT).await
     }
 
     /// Returns the PROXY protocol version 1 line that starts a connection, or an empty string if that protocol is not
     /// used.
-    pub(super) fn introduction(&self, client: SocketAddr, here: SocketAddr) -> String {
+    pub(super) fn connection_preamble(&self, client: SocketAddr, here: SocketAddr) -> String {
         match self.client_address {
             ClientAddress::ForwardedFor => String::new(),
             ClientAddress::ProxyProtocol => {
@@ -90,7 +90,7 @@ impl Central {
     }
 
     /// Adds the client's address to the headers of `request`, unless the PROXY protocol carries the address.
-    pub(super) fn signed(&self, request: Bytes, client: IpAddr) -> Bytes {
+    pub(super) fn forwarded_head(&self, request: Bytes, client: IpAddr) -> Bytes {
         if !self.labels_requests() {
             return request;
         }
@@ -99,19 +99,19 @@ impl Central {
         let has_list = Head::read(&request).is_some_and(|(head, _)| head.values(FORWARDED_FOR).next().is_some());
         let barrier = if has_list { "unknown, " } else { "" };
         let blank_line = if request.ends_with(b"\r\n") { 2 } else { 1 };
-        let (fields, end) = request.split_at(request.len() - blank_line);
-        [fields, format!("{FORWARDED_FOR}: {barrier}{client}\r\n").as_bytes(), end].concat().into()
+        let (headers, end) = request.split_at(request.len() - blank_line);
+        [headers, format!("{FORWARDED_FOR}: {barrier}{client}\r\n").as_bytes(), end].concat().into()
     }
 
     /// Returns whether the request comes from a node that uses this node as its central proxy, which would loop
     /// forever.
-    pub(super) fn leads_in_a_circle(&self, request: &Head<'_>, here: IpAddr) -> bool {
+    pub(super) fn is_forwarding_loop(&self, request: &Head<'_>, here: IpAddr) -> bool {
         let (method, ..) = request.request_line();
-        method == b"PROXY" || request.lists(FORWARDED_FOR, &here.to_string())
+        method == b"PROXY" || request.has_token(FORWARDED_FOR, &here.to_string())
     }
 
     /// Creates the fault for a forwarding loop, naming the misconfigured node.
-    pub(super) fn circle(node: IpAddr) -> Fault {
+    pub(super) fn loop_fault(node: IpAddr) -> Fault {
         let detail = format!(
             "the node {node} is using another node as its central proxy. Set its `[central_proxy] address` to \
              the address of the proxy, not to the name that clients use to find nodes"
@@ -120,17 +120,17 @@ impl Central {
     }
 
     /// Creates the fault for a proxy that closed the connection without a response.
-    pub(super) fn silence(&self) -> Fault {
-        self.broke_off("the proxy closed the connection without a response")
+    pub(super) fn closed_fault(&self) -> Fault {
+        self.interrupted_fault("the proxy closed the connection without a response")
     }
 
     /// Creates the fault for a proxy that accepted the connection but did not respond in time.
-    pub(super) fn hangs(&self) -> Fault {
-        let waited_ms = u64::try_from(PATIENCE.as_millis()).unwrap_or(u64::MAX);
-        Fault::new(Cause::NoAnswer { host: self.name().into(), waited_ms })
+    pub(super) fn timeout_fault(&self) -> Fault {
+        let waited_ms = u64::try_from(TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+        Fault::new(Cause::NoResponse { host: self.name().into(), waited_ms })
     }
 
-    fn broke_off(&self, what: &str) -> Fault {
+    fn interrupted_fault(&self, what: &str) -> Fault {
         let detail = format!(
             "{what}. Run `imirror squid-config --kind front` to print the configuration that makes the proxy \
              accept this node"
@@ -159,13 +159,13 @@ pub(super) fn reported_addresses(client: SocketAddr, here: SocketAddr, outgoing:
 mod tests {
     use super::*;
     use crate::os::clock::Clock;
-    use crate::upstream::Own;
+    use crate::upstream::ListenAddress;
 
-    fn central(client_address: ClientAddress) -> Central {
-        let own = Own { port: 3142, addresses: Vec::new() };
+    fn central(client_address: ClientAddress) -> CentralProxyClient {
+        let own = ListenAddress { port: 3142, addresses: Vec::new() };
         let config = config::Upstream { proxy: None, allow: Vec::new(), rate_limit: None, no_proxy: Vec::new() };
         let address = config::HostPort { host: "squid.example.org".into(), port: 3129 };
-        Central { address, client_address, upstreams: Upstreams::new(&config, own, Clock::system()) }
+        CentralProxyClient { address, client_address, upstreams: Upstreams::new(&config, own, Clock::system()) }
     }
 
     #[test]
@@ -180,7 +180,7 @@ mod tests {
         ] {
             let (client, here) =
                 reported_addresses(client.parse().unwrap(), here.parse().unwrap(), outgoing.parse().unwrap());
-            let line = central(ClientAddress::ProxyProtocol).introduction(client, here);
+            let line = central(ClientAddress::ProxyProtocol).connection_preamble(client, here);
             assert_eq!(line, format!("PROXY {expected} 40000 3128\r\n"));
         }
     }
@@ -190,16 +190,16 @@ mod tests {
         let request = Bytes::from_static(b"GET http://a/ HTTP/1.1\r\nX-Forwarded-For: 192.0.2.9\r\n\r\n");
         let (client, here) = ("192.0.2.7:40000".parse().unwrap(), "192.0.2.1:3128".parse().unwrap());
         let by_protocol = central(ClientAddress::ProxyProtocol);
-        assert_eq!(by_protocol.introduction(client, here), "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n");
-        assert_eq!(by_protocol.signed(request.clone(), client.ip()), request);
+        assert_eq!(by_protocol.connection_preamble(client, here), "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n");
+        assert_eq!(by_protocol.forwarded_head(request.clone(), client.ip()), request);
         let by_field = central(ClientAddress::ForwardedFor);
-        assert_eq!(by_field.introduction(client, here), "");
-        let signed = by_field.signed(request, client.ip());
+        assert_eq!(by_field.connection_preamble(client, here), "");
+        let signed = by_field.forwarded_head(request, client.ip());
         let (head, len) = Head::read(&signed).unwrap();
         assert_eq!(
             (head.values(FORWARDED_FOR).collect::<Vec<_>>(), len),
             (vec![&b"192.0.2.9"[..], b"unknown, 192.0.2.7"], signed.len())
         );
-        assert!(by_field.leads_in_a_circle(&head, client.ip()) && !by_field.leads_in_a_circle(&head, here.ip()));
+        assert!(by_field.is_forwarding_loop(&head, client.ip()) && !by_field.is_forwarding_loop(&head, here.ip()));
     }
 }

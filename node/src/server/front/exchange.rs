@@ -10,8 +10,8 @@ use super::head::{self, Framing, Head};
 
 #[derive(Debug)]
 pub(super) struct Exchange {
-    request: Body,
-    answer: Answer,
+    request: BodyState,
+    response: ResponseState,
     is_head: bool,
     is_connect: bool,
     is_open: bool,
@@ -22,23 +22,23 @@ pub(super) struct Exchange {
 }
 
 #[derive(Debug)]
-enum Answer {
+enum ResponseState {
     /// The response headers received so far.
     Head(Vec<u8>),
-    Body(Body),
+    Body(BodyState),
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Body {
+enum BodyState {
     Length(u64),
-    Chunks(Chunks),
+    Chunks(ChunkState),
     /// The body ends when the connection closes.
     Rest,
 }
 
 /// The parser state within a chunked body (RFC 9112, section 7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Chunks {
+enum ChunkState {
     /// In the chunk size, with the value of the digits read so far.
     Size(Option<u64>),
     /// After the chunk size, until the end of the line.
@@ -49,17 +49,17 @@ enum Chunks {
     Trailer(bool),
     /// After the carriage return of the final empty line.
     LastReturn,
-    Over,
+    Done,
 }
 
 impl Exchange {
     pub(super) fn of(request: &Head<'_>) -> Self {
         let (method, ..) = request.request_line();
-        let body = Body::of(request.framing(), Body::Length(0));
+        let body = BodyState::of(request.framing(), BodyState::Length(0));
         Self {
             is_open: body.is_none(),
-            request: body.unwrap_or(Body::Rest),
-            answer: Answer::Head(Vec::new()),
+            request: body.unwrap_or(BodyState::Rest),
+            response: ResponseState::Head(Vec::new()),
             is_head: method == b"HEAD",
             is_connect: method == b"CONNECT",
             is_strict: false,
@@ -83,8 +83,8 @@ impl Exchange {
 
     /// Creates an exchange whose bytes are relayed without being parsed.
     pub(super) fn opaque() -> Self {
-        let (request, answer) = (Body::Rest, Answer::Head(Vec::new()));
-        Self { request, answer, is_head: false, is_connect: false, is_open: true, is_strict: false, is_last: true }
+        let (request, response) = (BodyState::Rest, ResponseState::Head(Vec::new()));
+        Self { request, response, is_head: false, is_connect: false, is_open: true, is_strict: false, is_last: true }
     }
 
     /// Returns whether parsing has stopped because of a tunnel, a protocol upgrade or ambiguous framing.
@@ -94,7 +94,7 @@ impl Exchange {
 
     /// Returns whether both the request and the response are complete.
     pub(super) fn is_complete(&self) -> bool {
-        !self.is_open && self.request.is_over() && matches!(&self.answer, Answer::Body(body) if body.is_over())
+        !self.is_open && self.request.is_done() && matches!(&self.response, ResponseState::Body(body) if body.is_done())
     }
 
     /// Consumes bytes from the client and returns how many of them to forward.
@@ -111,14 +111,14 @@ impl Exchange {
     /// Consumes bytes from the central proxy.
     pub(super) fn received(&mut self, mut bytes: &[u8]) {
         while !self.is_open && !bytes.is_empty() {
-            let taken = match &mut self.answer {
-                Answer::Body(body) => body.take(bytes).filter(|taken| *taken > 0),
-                Answer::Head(begun) => {
+            let taken = match &mut self.response {
+                ResponseState::Body(body) => body.take(bytes).filter(|taken| *taken > 0),
+                ResponseState::Head(begun) => {
                     let before = begun.len();
                     let all: Cow<'_, [u8]> =
                         if before == 0 { bytes.into() } else { [begun.as_slice(), bytes].concat().into() };
                     match Head::read(&all) {
-                        Some((head, len)) => self.answered(&head).then_some(len - before),
+                        Some((head, len)) => self.on_response_head(&head).then_some(len - before),
                         None if all.len() < head::LEN_MAX => {
                             *begun = all.into_owned();
                             return;
@@ -135,7 +135,7 @@ impl Exchange {
     }
 
     /// Handles the response headers. Returns false if the following bytes cannot be parsed.
-    fn answered(&mut self, head: &Head<'_>) -> bool {
+    fn on_response_head(&mut self, head: &Head<'_>) -> bool {
         let body = match head.status() {
             None => None,
             Some(status) if status == 101 || self.is_connect && (200..300).contains(&status) => {
@@ -144,32 +144,32 @@ impl Exchange {
             }
             // An interim response is followed by another response.
             Some(100..=199) => {
-                self.answer = Answer::Head(Vec::new());
+                self.response = ResponseState::Head(Vec::new());
                 return true;
             }
-            Some(204 | 304) => Some(Body::Length(0)),
-            Some(_) if self.is_head => Some(Body::Length(0)),
-            Some(_) => Body::of(head.framing(), Body::Rest),
+            Some(204 | 304) => Some(BodyState::Length(0)),
+            Some(_) if self.is_head => Some(BodyState::Length(0)),
+            Some(_) => BodyState::of(head.framing(), BodyState::Rest),
         };
         self.is_last |= head.ends_connection();
         let is_clear = body.is_some();
-        self.answer = Answer::Body(body.unwrap_or(Body::Rest));
+        self.response = ResponseState::Body(body.unwrap_or(BodyState::Rest));
         is_clear
     }
 }
 
-impl Body {
+impl BodyState {
     fn of(framing: Framing, unsaid: Self) -> Option<Self> {
         match framing {
-            Framing::Unsaid => Some(unsaid),
+            Framing::Unspecified => Some(unsaid),
             Framing::Length(length) => Some(Self::Length(length)),
-            Framing::Chunked => Some(Self::Chunks(Chunks::Size(None))),
-            Framing::Unclear => None,
+            Framing::Chunked => Some(Self::Chunks(ChunkState::Size(None))),
+            Framing::Ambiguous => None,
         }
     }
 
-    fn is_over(&self) -> bool {
-        matches!(self, Self::Length(0) | Self::Chunks(Chunks::Over))
+    fn is_done(&self) -> bool {
+        matches!(self, Self::Length(0) | Self::Chunks(ChunkState::Done))
     }
 
     /// Returns how many of `bytes` belong to the body, or `None` if the encoding is invalid.
@@ -188,10 +188,10 @@ fn take(left: &mut u64, bytes: &[u8]) -> usize {
     taken
 }
 
-impl Chunks {
+impl ChunkState {
     fn take(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = 0;
-        while at < bytes.len() && *self != Self::Over {
+        while at < bytes.len() && *self != Self::Done {
             if let Self::Data(left) = self {
                 at += take(left, &bytes[at..]);
                 if *left == 0 {
@@ -216,7 +216,7 @@ impl Chunks {
             (Self::Size(Some(size)), b'\r' | b';' | b' ' | b'\t') | (Self::Extension(size), _) => Self::Extension(size),
             (Self::DataEnd, b'\r') => Self::DataEnd,
             (Self::DataEnd, b'\n') => Self::Size(None),
-            (Self::Trailer(true) | Self::LastReturn, b'\n') => Self::Over,
+            (Self::Trailer(true) | Self::LastReturn, b'\n') => Self::Done,
             (Self::Trailer(_), b'\n') => Self::Trailer(true),
             (Self::Trailer(true), b'\r') => Self::LastReturn,
             (Self::Trailer(_), _) => Self::Trailer(false),
@@ -235,10 +235,10 @@ mod tests {
     }
 
     /// Runs an exchange in pieces of `piece` bytes. Returns the number of body bytes forwarded and the final state.
-    fn after(request: &str, body: &str, answer: &str, piece: usize) -> (usize, &'static str) {
+    fn after(request: &str, body: &str, response: &str, piece: usize) -> (usize, &'static str) {
         let mut exchange = of(request);
         let taken = body.as_bytes().chunks(piece).map(|bytes| exchange.sent(bytes)).sum();
-        answer.as_bytes().chunks(piece).for_each(|bytes| exchange.received(bytes));
+        response.as_bytes().chunks(piece).for_each(|bytes| exchange.received(bytes));
         let state = match (exchange.is_open(), exchange.is_complete()) {
             (true, _) => "open",
             (_, true) => "complete",
@@ -254,7 +254,7 @@ mod tests {
     fn exchange_completes_when_request_and_response_end() {
         let upload = "POST http://a/ HTTP/1.1\r\nContent-Length: 4\r\n\r\n";
         let (head, connect) = ("HEAD http://a/ HTTP/1.1\r\n\r\n", "CONNECT a:443 HTTP/1.1\r\n\r\n");
-        for (request, body, answer, expected) in [
+        for (request, body, response, expected) in [
             (GET, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", (0, "complete")),
             (GET, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab", (0, "goes on")),
             (GET, "", "HTTP/1.1 200 OK\r\n\r\nuntil the end", (0, "goes on")),
@@ -272,7 +272,11 @@ mod tests {
             (POST, "0\r\n\r\n", "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\na\n0\n\n", (5, "complete")),
         ] {
             for piece in [1, 2, 7, 1000] {
-                assert_eq!(after(request, body, answer, piece), expected, "{request:?} {body:?} {answer:?} by {piece}");
+                assert_eq!(
+                    after(request, body, response, piece),
+                    expected,
+                    "{request:?} {body:?} {response:?} by {piece}"
+                );
             }
         }
     }
@@ -311,9 +315,9 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_response_does_not_panic(answer in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_response_does_not_panic(response in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut exchange = of(GET);
-            exchange.received(&answer);
+            exchange.received(&response);
         }
     }
 }

@@ -7,18 +7,18 @@ pub(super) const LEN_MAX: usize = 64 * 1024;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Head<'a> {
     line: &'a [u8],
-    fields: &'a [u8],
+    headers: &'a [u8],
 }
 
 /// How the headers delimit the body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
     /// No framing header is present. A request then has no body, and a response ends when the connection closes.
-    Unsaid,
+    Unspecified,
     Length(u64),
     Chunked,
     /// Different parsers could disagree about where the body ends.
-    Unclear,
+    Ambiguous,
 }
 
 impl<'a> Head<'a> {
@@ -26,14 +26,14 @@ impl<'a> Head<'a> {
     /// lines. Returns `None` if they are incomplete.
     pub(super) fn read(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let start = bytes.iter().position(|byte| !matches!(byte, b'\r' | b'\n'))?;
-        let mut fields = None;
+        let mut headers = None;
         let mut line_start = start;
         for (at, _) in bytes.iter().enumerate().skip(start).filter(|(_, byte)| **byte == b'\n') {
-            match fields {
-                None => fields = Some(at + 1),
-                Some(fields) if without_return(&bytes[line_start..at]).is_empty() => {
-                    let line = without_return(&bytes[start..fields - 1]);
-                    return Some((Self { line, fields: &bytes[fields..line_start] }, at + 1));
+            match headers {
+                None => headers = Some(at + 1),
+                Some(headers) if strip_carriage_return(&bytes[line_start..at]).is_empty() => {
+                    let line = strip_carriage_return(&bytes[start..headers - 1]);
+                    return Some((Self { line, headers: &bytes[headers..line_start] }, at + 1));
                 }
                 Some(_) => {}
             }
@@ -51,7 +51,7 @@ impl<'a> Head<'a> {
 
     /// Returns whether the sender closes the connection after this exchange (RFC 9112, section 9.3).
     pub(super) fn ends_connection(&self) -> bool {
-        let has = |option| self.lists("connection", option) || self.lists("proxy-connection", option);
+        let has = |option| self.has_token("connection", option) || self.has_token("proxy-connection", option);
         let is_http_1_0 = self.line.starts_with(b"HTTP/1.0 ") || self.line.ends_with(b" HTTP/1.0");
         has("close") || is_http_1_0 && !has("keep-alive")
     }
@@ -61,9 +61,9 @@ impl<'a> Head<'a> {
     pub(super) fn is_unambiguous_request(&self) -> bool {
         let is_http_1_1 = self.line.ends_with(b" HTTP/1.1");
         match self.framing() {
-            Framing::Unclear => false,
+            Framing::Ambiguous => false,
             Framing::Chunked => is_http_1_1,
-            Framing::Unsaid | Framing::Length(_) => is_http_1_1 || self.line.ends_with(b" HTTP/1.0"),
+            Framing::Unspecified | Framing::Length(_) => is_http_1_1 || self.line.ends_with(b" HTTP/1.0"),
         }
     }
 
@@ -75,8 +75,8 @@ impl<'a> Head<'a> {
     }
 
     /// Iterates over header names and values. A folded line appears as a name that starts with whitespace.
-    pub(super) fn fields(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
-        let lines = self.fields.split_inclusive(|byte| *byte == b'\n');
+    pub(super) fn headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        let lines = self.headers.split_inclusive(|byte| *byte == b'\n');
         lines.map(|line| {
             let colon = line.iter().position(|byte| *byte == b':').unwrap_or(line.len());
             (&line[..colon], line.get(colon + 1..).unwrap_or_default().trim_ascii())
@@ -85,30 +85,30 @@ impl<'a> Head<'a> {
 
     /// Returns the values of all headers with this name.
     pub(super) fn values(&self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
-        self.fields().filter(move |(named, _)| named.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
+        self.headers().filter(move |(named, _)| named.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
     }
 
     /// Returns whether the comma-separated header `name` contains `word`, ignoring case.
-    pub(super) fn lists(&self, name: &'a str, word: &str) -> bool {
+    pub(super) fn has_token(&self, name: &'a str, word: &str) -> bool {
         let mut words = self.values(name).flat_map(|value| value.split(|byte| *byte == b','));
         words.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
     }
 
     pub(super) fn framing(&self) -> Framing {
-        let mut framing = Framing::Unsaid;
-        for (name, value) in self.fields() {
+        let mut framing = Framing::Unspecified;
+        for (name, value) in self.headers() {
             let said = match name {
                 // Parsers disagree about folded lines and about whitespace before the colon.
-                name if name.iter().any(u8::is_ascii_whitespace) => Framing::Unclear,
+                name if name.iter().any(u8::is_ascii_whitespace) => Framing::Ambiguous,
                 name if name.eq_ignore_ascii_case(b"transfer-encoding") => match value.eq_ignore_ascii_case(b"chunked")
                 {
                     true => Framing::Chunked,
-                    false => Framing::Unclear,
+                    false => Framing::Ambiguous,
                 },
                 name if name.eq_ignore_ascii_case(b"content-length") => length(value),
                 _ => continue,
             };
-            framing = if framing == Framing::Unsaid || framing == said { said } else { Framing::Unclear };
+            framing = if framing == Framing::Unspecified || framing == said { said } else { Framing::Ambiguous };
         }
         framing
     }
@@ -116,10 +116,10 @@ impl<'a> Head<'a> {
 
 fn length(value: &[u8]) -> Framing {
     let digits = std::str::from_utf8(value).ok().filter(|value| value.bytes().all(|byte| byte.is_ascii_digit()));
-    digits.and_then(|digits| digits.parse().ok()).map_or(Framing::Unclear, Framing::Length)
+    digits.and_then(|digits| digits.parse().ok()).map_or(Framing::Ambiguous, Framing::Length)
 }
 
-fn without_return(line: &[u8]) -> &[u8] {
+fn strip_carriage_return(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
 }
 
@@ -150,8 +150,8 @@ mod tests {
     fn header_lookup_ignores_case() {
         let text = b"GET / HTTP/1.1\r\nConnection: Keep-Alive,  Upgrade\r\nX:\r\nconnection: close\r\n\r\n";
         let (head, _) = Head::read(text).unwrap();
-        assert!(head.lists("connection", "upgrade") && head.lists("Connection", "close"));
-        assert!(!head.lists("connection", "keep"));
+        assert!(head.has_token("connection", "upgrade") && head.has_token("Connection", "close"));
+        assert!(!head.has_token("connection", "keep"));
         assert_eq!(head.values("x").collect::<Vec<_>>(), [b""]);
         assert_eq!(Head::read(b"HTTP/1.1 407 Who\r\n\r\n").unwrap().0.status(), Some(407));
         assert_eq!(head.status(), None);
@@ -160,23 +160,23 @@ mod tests {
     #[test]
     fn conflicting_framing_headers_are_unclear() {
         use Framing::*;
-        for (fields, framing) in [
-            ("", Unsaid),
+        for (headers, framing) in [
+            ("", Unspecified),
             ("Content-Length: 5\r\n", Length(5)),
             ("content-length:5\r\nContent-Length: 5\r\n", Length(5)),
             ("Transfer-Encoding: Chunked\r\n", Chunked),
-            ("Content-Length: 5\r\nContent-Length: 6\r\n", Unclear),
-            ("Content-Length: 5, 5\r\n", Unclear),
-            ("Content-Length: +5\r\n", Unclear),
-            ("Content-Length:\r\n", Unclear),
-            ("Content-Length: 99999999999999999999999\r\n", Unclear),
-            ("Content-Length: 5\r\nTransfer-Encoding: chunked\r\n", Unclear),
-            ("Transfer-Encoding: gzip, chunked\r\n", Unclear),
-            ("Content-Length : 5\r\n", Unclear),
-            ("X: a\r\n Content-Length: 5\r\n", Unclear),
+            ("Content-Length: 5\r\nContent-Length: 6\r\n", Ambiguous),
+            ("Content-Length: 5, 5\r\n", Ambiguous),
+            ("Content-Length: +5\r\n", Ambiguous),
+            ("Content-Length:\r\n", Ambiguous),
+            ("Content-Length: 99999999999999999999999\r\n", Ambiguous),
+            ("Content-Length: 5\r\nTransfer-Encoding: chunked\r\n", Ambiguous),
+            ("Transfer-Encoding: gzip, chunked\r\n", Ambiguous),
+            ("Content-Length : 5\r\n", Ambiguous),
+            ("X: a\r\n Content-Length: 5\r\n", Ambiguous),
         ] {
-            let text = format!("POST / HTTP/1.1\r\n{fields}\r\n");
-            assert_eq!(Head::read(text.as_bytes()).unwrap().0.framing(), framing, "{fields:?}");
+            let text = format!("POST / HTTP/1.1\r\n{headers}\r\n");
+            assert_eq!(Head::read(text.as_bytes()).unwrap().0.framing(), framing, "{headers:?}");
         }
     }
 }

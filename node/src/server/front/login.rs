@@ -18,17 +18,17 @@ use crate::os::clock::{Clock, Timestamp};
 
 /// How long a permission is cached. An upgrade requests hundreds of files in that time, and Squid itself caches a
 /// password for two hours.
-const PERMITTED: Duration = Duration::from_secs(300);
+const PERMITTED_TTL: Duration = Duration::from_secs(300);
 
 /// How long a refusal is cached. It is short, so that a corrected rule takes effect soon.
-const REFUSED: Duration = Duration::from_secs(60);
+const REFUSED_TTL: Duration = Duration::from_secs(60);
 const VERDICTS_MAX: usize = 16 * 1024;
 
 /// Maximum size of the central proxy's response, in bytes.
-const ANSWER_MAX: usize = 64 * 1024;
+const RESPONSE_MAX: usize = 64 * 1024;
 
 /// Request headers that can affect the central proxy's verdict.
-const TELLING: [&str; 6] =
+const RELEVANT_HEADERS: [&str; 6] =
     ["host", "user-agent", "connection", "proxy-connection", "proxy-authorization", "x-forwarded-for"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,12 +39,13 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    /// Interprets the central proxy's response to [`question`]. A proxy that permits the request either has the file or
-    /// responds with 504. A refusal can have any other status, because Squid's `deny_info` can turn it into a redirect.
-    pub(super) fn of(answer: Bytes) -> Option<Self> {
-        Some(match Head::read(&answer)?.0.status()? {
+    /// Interprets the central proxy's response to [`probe_request`]. A proxy that permits the request either has the
+    /// file or responds with 504. A refusal can have any other status, because Squid's `deny_info` can turn it into a
+    /// redirect.
+    pub(super) fn of(response: Bytes) -> Option<Self> {
+        Some(match Head::read(&response)?.0.status()? {
             200..=299 | 304 | 416 | 504 => Self::Permitted,
-            _ => Self::Refused(answer),
+            _ => Self::Refused(response),
         })
     }
 }
@@ -62,11 +63,11 @@ pub(super) fn refusal_for<'a>(request: &Head<'_>, refusal: &'a [u8]) -> (&'a [u8
 
 /// Builds a request that tests the central proxy's rules without making it fetch anything. The method is always GET,
 /// so that a remembered refusal has a body for later GET requests.
-pub(super) fn question(request: &Head<'_>) -> Bytes {
+pub(super) fn probe_request(request: &Head<'_>) -> Bytes {
     let (_, target, version) = request.request_line();
-    let is_telling = |name: &[u8]| TELLING.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()));
+    let is_telling = |name: &[u8]| RELEVANT_HEADERS.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()));
     let mut text = [b"GET ", target, b" ", version, b"\r\n"].concat();
-    for (name, value) in request.fields().filter(|(name, _)| is_telling(name)) {
+    for (name, value) in request.headers().filter(|(name, _)| is_telling(name)) {
         text.extend([name, b": ", value, b"\r\n"].concat());
     }
     text.extend(b"Cache-Control: only-if-cached\r\nRange: bytes=0-0\r\n\r\n");
@@ -100,12 +101,12 @@ impl Scope {
     }
 }
 
-pub(super) struct Verdicts {
+pub(super) struct VerdictCache {
     known: Cache<KeyHash, (Timestamp, Verdict)>,
     clock: Clock,
 }
 
-impl Verdicts {
+impl VerdictCache {
     pub(super) fn new(clock: Clock) -> Self {
         Self { known: Cache::new(VERDICTS_MAX), clock }
     }
@@ -113,7 +114,7 @@ impl Verdicts {
     pub(super) fn get(&self, scope: &Scope) -> Option<Verdict> {
         [scope.url, scope.server].iter().find_map(|key| {
             let (at, verdict) = self.known.get(key)?;
-            let lasts = if verdict == Verdict::Permitted { PERMITTED } else { REFUSED };
+            let lasts = if verdict == Verdict::Permitted { PERMITTED_TTL } else { REFUSED_TTL };
             (self.clock.now().since(at) < lasts).then_some(verdict)
         })
     }
@@ -122,7 +123,7 @@ impl Verdicts {
         let is_digest = |challenge: &[u8]| challenge.to_ascii_lowercase().starts_with(b"digest");
         let key = match &verdict {
             Verdict::Permitted => scope.server,
-            Verdict::Refused(answer) => match Head::read(answer) {
+            Verdict::Refused(response) => match Head::read(response) {
                 // The nonce in a Digest challenge can be used only once.
                 Some((head, _)) if head.values("proxy-authenticate").any(is_digest) => return,
                 Some((head, _)) if head.status() == Some(407) => scope.server,
@@ -135,17 +136,17 @@ impl Verdicts {
 
 /// Stands in for the client in a relay and collects the central proxy's response.
 #[derive(Default)]
-pub(super) struct Answer(pub(super) Vec<u8>);
+pub(super) struct ResponseSink(pub(super) Vec<u8>);
 
-impl AsyncRead for Answer {
+impl AsyncRead for ResponseSink {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Poll::Pending
     }
 }
 
-impl AsyncWrite for Answer {
+impl AsyncWrite for ResponseSink {
     fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.0.len() + bytes.len() > ANSWER_MAX {
+        if self.0.len() + bytes.len() > RESPONSE_MAX {
             return Poll::Ready(Err(io::ErrorKind::FileTooLarge.into()));
         }
         self.0.extend_from_slice(bytes);
@@ -176,7 +177,7 @@ mod tests {
         );
         let expected = "GET http://a/x.deb HTTP/1.1\r\nHost: a\r\nProxy-Authorization: Basic eDp5\r\n\
                         Cache-Control: only-if-cached\r\nRange: bytes=0-0\r\n\r\n";
-        assert_eq!(question(&request), expected.as_bytes());
+        assert_eq!(probe_request(&request), expected.as_bytes());
     }
 
     fn scope(url: &str, headers: &str, host: u8) -> Scope {
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn permission_covers_one_login_address_and_server() {
-        let verdicts = Verdicts::new(Clock::manual(Timestamp(0)));
+        let verdicts = VerdictCache::new(Clock::manual(Timestamp(0)));
         let login = "Proxy-Authorization: basic eDp5\r\n";
         verdicts.remember(&scope("http://a/x.deb", login, 1), Verdict::Permitted);
         assert_eq!(verdicts.get(&scope("http://a/y.deb", login, 1)), Some(Verdict::Permitted));
@@ -204,7 +205,7 @@ mod tests {
     #[test]
     fn response_decides_what_a_verdict_covers_until_it_expires() {
         let clock = Clock::manual(Timestamp(0));
-        let verdicts = Verdicts::new(clock.clone());
+        let verdicts = VerdictCache::new(clock.clone());
         let (url, neighbour) = (scope("http://a/x.deb", "", 1), scope("http://a/y.deb", "", 1));
         for (response, is_permitted, covered) in [
             ("504 Gateway Timeout", true, [true, true]),
@@ -218,7 +219,7 @@ mod tests {
             assert_eq!(verdict == Verdict::Permitted, is_permitted, "{response}");
             verdicts.remember(&url, verdict);
             assert_eq!([url, neighbour].map(|scope| verdicts.get(&scope).is_some()), covered, "{response}");
-            clock.advance(PERMITTED);
+            clock.advance(PERMITTED_TTL);
             assert_eq!(verdicts.get(&url), None);
         }
     }

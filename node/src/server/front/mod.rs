@@ -8,8 +8,8 @@
 
 mod central;
 mod exchange;
-mod guest;
 mod head;
+mod local;
 mod login;
 mod package;
 mod relay;
@@ -31,22 +31,22 @@ use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 use crate::os::sendfile::SendfileStream;
 use crate::os::tasks;
-pub use central::Central;
+pub use central::CentralProxyClient;
 use exchange::Exchange;
-use guest::{Guest, Served};
 use head::Head;
-use login::{Answer, Scope, Verdict, Verdicts};
+use local::{LocalClient, ServeOutcome};
+use login::{ResponseSink, Scope, Verdict, VerdictCache};
 use package::is_package;
-use relay::{End, Relay};
+use relay::{ExchangeEnd, Relay};
 
 /// Maximum number of concurrent connections. Each uses two of the node's 65,536 file descriptors.
 const CONNECTIONS_MAX: usize = 16 * 1024;
 
 /// Timeout for a client's next request. It matches Squid's timeout for the first request.
-const REQUEST_PATIENCE: Duration = Duration::from_secs(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A connection is closed if the other side reads nothing for this long.
-const UNREAD_MAX: Duration = Duration::from_secs(600);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long a node that is stopping waits for a client to close its side of a finished connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,10 +57,10 @@ const DISCARDED_MAX: u64 = 1024 * 1024;
 
 pub struct Front {
     service: Arc<ClientService>,
-    central: Central,
+    central: CentralProxyClient,
     /// Cached verdicts of the central proxy, present only if packages require a login.
-    verdicts: Option<Verdicts>,
-    places: Arc<Semaphore>,
+    verdicts: Option<VerdictCache>,
+    slots: Arc<Semaphore>,
     /// Each connection that shutdown waits for holds a permit. Tunnels do not.
     unfinished: Arc<Semaphore>,
 }
@@ -68,10 +68,10 @@ pub struct Front {
 impl Front {
     /// Returns `None` if no central proxy is configured.
     pub fn new(service: Arc<ClientService>, config: &config::CentralProxy) -> Option<Arc<Self>> {
-        let central = Central::new(config, service.proxy.handles().upstreams.clone())?;
+        let central = CentralProxyClient::new(config, service.proxy.handles().upstreams.clone())?;
         let places = || Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let verdicts = config.login_for_packages.then(|| Verdicts::new(service.clock.clone()));
-        Some(Arc::new(Self { service, central, verdicts, places: places(), unfinished: places() }))
+        let verdicts = config.login_for_packages.then(|| VerdictCache::new(service.clock.clone()));
+        Some(Arc::new(Self { service, central, verdicts, slots: places(), unfinished: places() }))
     }
 
     /// Serves connections until `stop` is set and the responses in progress have finished.
@@ -80,7 +80,7 @@ impl Front {
             tracing::info!("clients of {} are served at {address}", self.central.name());
         }
         // At the connection limit, new clients wait in the kernel's accept queue.
-        while let Ok(place) = self.places.clone().acquire_owned().await {
+        while let Ok(place) = self.slots.clone().acquire_owned().await {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 _ = stop.wait_for(|stop| *stop) => break,
@@ -115,7 +115,7 @@ struct Connection<'a> {
     /// The node's address on the client connection.
     here: SocketAddr,
     central: Option<TcpStream>,
-    guest: Option<Guest>,
+    guest: Option<LocalClient>,
     /// Whether the client has used a login that is bound to this connection, such as NTLM.
     has_own_login: bool,
     /// The scope (`Scope::server`) for which the central proxy last permitted this connection's own login.
@@ -124,7 +124,7 @@ struct Connection<'a> {
 }
 
 /// The next input from the client.
-enum Wanted {
+enum NextInput {
     Request(Bytes),
     /// The input is not HTTP, or its headers are too long.
     Unclear(Bytes),
@@ -153,15 +153,15 @@ impl<'a> Connection<'a> {
     async fn serve(mut self, mut stop: watch::Receiver<bool>) {
         loop {
             let wanted = tokio::select! {
-                wanted = timeout(REQUEST_PATIENCE, self.next()) => wanted,
+                wanted = timeout(REQUEST_TIMEOUT, self.next()) => wanted,
                 _ = stop.wait_for(|stop| *stop) => break,
             };
             let goes_on = match wanted {
-                Ok(Some(Wanted::Request(request))) => self.answer(request).await,
-                Ok(Some(Wanted::Unclear(_))) if self.front.central.labels_requests() => {
+                Ok(Some(NextInput::Request(request))) => self.handle(request).await,
+                Ok(Some(NextInput::Unclear(_))) if self.front.central.labels_requests() => {
                     self.refuse(&ambiguous_request()).await
                 }
-                Ok(Some(Wanted::Unclear(bytes))) => self.pass_on(bytes, Exchange::opaque()).await,
+                Ok(Some(NextInput::Unclear(bytes))) => self.forward(bytes, Exchange::opaque()).await,
                 Ok(None) | Err(_) => false,
             };
             if !goes_on {
@@ -182,19 +182,19 @@ impl<'a> Connection<'a> {
         };
         if timeout(CLOSE_TIMEOUT, half_close).await.is_err() {
             self.unfinished = None;
-            let _ = timeout(REQUEST_PATIENCE, copy(&mut self.client.take(DISCARDED_MAX), &mut sink())).await;
+            let _ = timeout(REQUEST_TIMEOUT, copy(&mut self.client.take(DISCARDED_MAX), &mut sink())).await;
         }
     }
 
     /// Waits for the next request. Returns `None` when the client leaves, or when the central proxy closes a connection
     /// that carries the client's login: the client must then reconnect and log in again.
-    async fn next(&mut self) -> Option<Wanted> {
+    async fn next(&mut self) -> Option<NextInput> {
         let mut begun = Vec::new();
         loop {
             let read = tokio::select! {
                 // A pipelined request must not be sent over a connection that is already closed.
                 biased;
-                () = speaks(self.central.as_mut()) => None,
+                () = central_closed(self.central.as_mut()) => None,
                 read = self.client.read_buf(&mut begun) => Some(read),
             };
             match read {
@@ -207,50 +207,50 @@ impl<'a> Connection<'a> {
             }
             if let Some((_, len)) = Head::read(&begun) {
                 let request = Bytes::from(begun);
-                self.client.give_back(request.slice(len..));
-                return Some(Wanted::Request(request.slice(..len)));
+                self.client.unread(request.slice(len..));
+                return Some(NextInput::Request(request.slice(..len)));
             }
             // All methods begin with a letter.
             let is_request = begun.trim_ascii_start().first().is_none_or(u8::is_ascii_alphabetic);
             if !is_request || begun.len() > head::LEN_MAX {
-                return Some(Wanted::Unclear(begun.into()));
+                return Some(NextInput::Unclear(begun.into()));
             }
         }
     }
 
     /// Handles a request. Returns whether the connection can be used for another one.
-    async fn answer(&mut self, request: Bytes) -> bool {
+    async fn handle(&mut self, request: Bytes) -> bool {
         let Some((head, _)) = Head::read(&request) else { return false };
-        if self.front.central.leads_in_a_circle(&head, self.here.ip()) {
-            return self.refuse(&Central::circle(self.peer.ip())).await;
+        if self.front.central.is_forwarding_loop(&head, self.here.ip()) {
+            return self.refuse(&CentralProxyClient::loop_fault(self.peer.ip())).await;
         }
         self.has_own_login |= login::is_for_connection(&head);
         if is_package(&head) {
             // Box these large futures, so that connections that only tunnel do not pay for them.
             if self.front.verdicts.is_some()
-                && let Verdict::Refused(answer) = Box::pin(self.verdict(&head)).await
+                && let Verdict::Refused(reply) = Box::pin(self.verdict(&head)).await
             {
-                let (response, is_reusable) = login::refusal_for(&head, &answer);
+                let (response, is_reusable) = login::refusal_for(&head, &reply);
                 return self.client.write_all(response).await.is_ok() && is_reusable;
             }
             match Box::pin(self.serve_package(&request)).await {
-                Served::Kept => return true,
-                Served::Over => return false,
-                Served::Not => {}
+                ServeOutcome::KeepAlive => return true,
+                ServeOutcome::Close => return false,
+                ServeOutcome::NotServed => {}
             }
         }
         let exchange =
             if self.front.central.labels_requests() { Exchange::strict(&head) } else { Some(Exchange::of(&head)) };
         match exchange {
-            Some(exchange) => self.pass_on(request, exchange).await,
+            Some(exchange) => self.forward(request, exchange).await,
             None => self.refuse(&ambiguous_request()).await,
         }
     }
 
-    async fn serve_package(&mut self, request: &Bytes) -> Served {
-        let new = || Guest::new(&self.front.service, self.peer.ip(), self.here, &self.client);
+    async fn serve_package(&mut self, request: &Bytes) -> ServeOutcome {
+        let new = || LocalClient::new(&self.front.service, self.peer.ip(), self.here, &self.client);
         let guest = self.guest.get_or_insert_with(new);
-        guest.answer(&mut self.client, request).await
+        guest.respond(&mut self.client, request).await
     }
 
     /// Returns whether the central proxy would serve this request, using a cached verdict if possible.
@@ -264,8 +264,10 @@ impl<'a> Connection<'a> {
         if let Some(verdict) = remembered {
             return verdict;
         }
-        let answer = self.ask(login::question(request)).await;
-        let verdict = match answer.and_then(|answer| Verdict::of(answer).ok_or_else(|| self.front.central.silence())) {
+        let response = self.probe_central(login::probe_request(request)).await;
+        let verdict = match response
+            .and_then(|response| Verdict::of(response).ok_or_else(|| self.front.central.closed_fault()))
+        {
             Ok(verdict) => verdict,
             Err(fault) => return Verdict::Refused(self.page(&fault).into()),
         };
@@ -277,61 +279,65 @@ impl<'a> Connection<'a> {
     }
 
     /// Sends a probe to the central proxy and returns its response, which is cut off if it is too long.
-    async fn ask(&mut self, question: Bytes) -> Result<Bytes, Fault> {
-        let mut exchange = Head::read(&question).map_or_else(Exchange::opaque, |(head, _)| Exchange::of(&head));
-        let first = self.reach(question).await?;
+    async fn probe_central(&mut self, request: Bytes) -> Result<Bytes, Fault> {
+        let mut exchange = Head::read(&request).map_or_else(Exchange::opaque, |(head, _)| Exchange::of(&head));
+        let first = self.connect_central(request).await?;
         let Some(central) = &mut self.central else { return Ok(Bytes::new()) };
-        let mut answer = Answer::default();
-        let mut relay = Relay::new(&mut answer, central, first);
-        let asked = timeout(central::PATIENCE, relay.exchange(&mut exchange)).await;
+        let mut response = ResponseSink::default();
+        let mut relay = Relay::new(&mut response, central, first);
+        let result = timeout(central::TIMEOUT, relay.exchange(&mut exchange)).await;
         // The connection to the central proxy is worth keeping only if it carries a login.
-        if !self.has_own_login || !matches!(asked, Ok(End::Next(_))) {
+        if !self.has_own_login || !matches!(result, Ok(ExchangeEnd::Next(_))) {
             self.central = None;
         }
-        asked.map(|_| answer.0.into()).map_err(|_| self.front.central.hangs())
+        result.map(|_| response.0.into()).map_err(|_| self.front.central.timeout_fault())
     }
 
     /// Relays a request to the central proxy. Returns whether the connection can be used for another one.
-    async fn pass_on(&mut self, request: Bytes, mut exchange: Exchange) -> bool {
+    async fn forward(&mut self, request: Bytes, mut exchange: Exchange) -> bool {
         let is_new = self.central.is_none();
-        let first = match self.reach(request).await {
+        let first = match self.connect_central(request).await {
             Ok(first) => first,
             Err(fault) => return self.refuse(&fault).await,
         };
         let Some(central) = &mut self.central else { return false };
         let mut relay = Relay::new(&mut self.client, central, first);
         match relay.exchange(&mut exchange).await {
-            End::Next(bytes) => {
-                self.client.give_back(bytes);
+            ExchangeEnd::Next(bytes) => {
+                self.client.unread(bytes);
                 return true;
             }
-            End::Open => {
+            ExchangeEnd::Open => {
                 self.unfinished = None;
                 relay.open().await;
             }
-            End::Ambiguous if relay.has_answered => relay.finish().await,
-            End::Ambiguous => return self.refuse(&ambiguous_request()).await,
-            End::Closed => {}
+            ExchangeEnd::Ambiguous if relay.has_responded => relay.finish().await,
+            ExchangeEnd::Ambiguous => return self.refuse(&ambiguous_request()).await,
+            ExchangeEnd::Closed => {}
         }
-        if is_new && !relay.has_answered && !relay.has_left {
-            return self.refuse(&self.front.central.silence()).await;
+        if is_new && !relay.has_responded && !relay.has_left {
+            return self.refuse(&self.front.central.closed_fault()).await;
         }
         false
     }
 
     /// Connects to the central proxy if necessary. Returns the bytes to send for `request`, which include the client's
     /// address.
-    async fn reach(&mut self, request: Bytes) -> Result<Bytes, Fault> {
+    async fn connect_central(&mut self, request: Bytes) -> Result<Bytes, Fault> {
         let central = &self.front.central;
         let (stream, is_new) = match self.central.take() {
             Some(stream) => (stream, false),
             None => (central.connect().await.inspect(prepare)?, true),
         };
-        let outgoing = stream.local_addr().map_err(|_| central.silence())?.ip().to_canonical();
+        let outgoing = stream.local_addr().map_err(|_| central.closed_fault())?.ip().to_canonical();
         self.central = Some(stream);
         let (client, here) = central::reported_addresses(self.peer, self.here, outgoing);
-        let request = central.signed(request, client.ip());
-        Ok(if is_new { [central.introduction(client, here).as_bytes(), &request].concat().into() } else { request })
+        let request = central.forwarded_head(request, client.ip());
+        Ok(if is_new {
+            [central.connection_preamble(client, here).as_bytes(), &request].concat().into()
+        } else {
+            request
+        })
     }
 
     /// Sends an error page. Always returns false, because the page ends the connection.
@@ -348,8 +354,8 @@ impl<'a> Connection<'a> {
         }
         let status = fault.http_status();
         let text = format!("{status}\n\nimirror {}: {fault}\n", service.name);
-        let fields = "Content-Type: text/plain; charset=utf-8\r\nConnection: close";
-        format!("HTTP/1.1 {status}\r\n{fields}\r\nContent-Length: {}\r\n\r\n{text}", text.len())
+        let headers = "Content-Type: text/plain; charset=utf-8\r\nConnection: close";
+        format!("HTTP/1.1 {status}\r\n{headers}\r\nContent-Length: {}\r\n\r\n{text}", text.len())
     }
 }
 
@@ -361,7 +367,7 @@ fn ambiguous_request() -> Fault {
 }
 
 /// Completes when the central proxy closes its idle connection or sends unsolicited data.
-async fn speaks(central: Option<&mut TcpStream>) {
+async fn central_closed(central: Option<&mut TcpStream>) {
     match central {
         Some(central) => drop(central.read(&mut [0]).await),
         None => std::future::pending().await,
@@ -371,7 +377,7 @@ async fn speaks(central: Option<&mut TcpStream>) {
 fn prepare(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
-    let _ = socket.set_tcp_user_timeout(Some(UNREAD_MAX));
+    let _ = socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT));
     // Keepalive also detects a tunnel whose other end has disappeared.
-    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(UNREAD_MAX));
+    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(WRITE_TIMEOUT));
 }

@@ -5,24 +5,24 @@ use http::HeaderName;
 use super::head::{Framing, Head};
 use crate::content::Url;
 use crate::family::classify;
-use crate::rules::tells_who_asks;
+use crate::rules::carries_credentials;
 
 /// Returns whether the site should serve this request. Requests from nodes always go to the central proxy, because a
 /// node has already checked its peers and may use this address as its parent proxy.
 pub(super) fn is_package(request: &Head<'_>) -> bool {
     let (method, target, _) = request.request_line();
-    let has_body = !matches!(request.framing(), Framing::Unsaid | Framing::Length(0));
+    let has_body = !matches!(request.framing(), Framing::Unspecified | Framing::Length(0));
     let is_ours = || {
         let url = std::str::from_utf8(target).ok().and_then(|target| Url::parse(target).ok());
-        url.is_some_and(|url| classify(&url).class.is_ours())
+        url.is_some_and(|url| classify(&url).class.is_repository_content())
     };
-    matches!(method, b"GET" | b"HEAD") && !has_body && is_ours() && request.fields().all(is_impersonal)
+    matches!(method, b"GET" | b"HEAD") && !has_body && is_ours() && request.headers().all(is_anonymous)
 }
 
-fn is_impersonal((name, value): (&[u8], &[u8])) -> bool {
+fn is_anonymous((name, value): (&[u8], &[u8])) -> bool {
     let is_of_node = || name.eq_ignore_ascii_case(b"via") && value.windows(9).any(|word| word == b"(imirror)");
     let is_upgrade = || name.eq_ignore_ascii_case(b"upgrade");
-    HeaderName::from_bytes(name).is_ok_and(|name| !tells_who_asks(&name)) && !is_of_node() && !is_upgrade()
+    HeaderName::from_bytes(name).is_ok_and(|name| !carries_credentials(&name)) && !is_of_node() && !is_upgrade()
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use super::exchange::Exchange;
 
 /// Maximum number of bytes per read.
-const PIECE: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 
 /// The two streams of a relay, with the bytes that are waiting to be written to each.
 pub(super) struct Relay<'a, C, P> {
@@ -26,12 +26,12 @@ pub(super) struct Relay<'a, C, P> {
     /// Whether the client has disconnected or no longer accepts data.
     pub(super) has_left: bool,
     /// The central proxy has sent something.
-    pub(super) has_answered: bool,
+    pub(super) has_responded: bool,
 }
 
 /// How an exchange ends.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum ExchangeEnd {
     /// The connection is ready for the next request, which starts with these bytes.
     Next(Bytes),
     /// All further bytes must be relayed without parsing.
@@ -43,7 +43,7 @@ pub(super) enum End {
 }
 
 /// Why no more bytes move in one direction.
-enum Stop {
+enum StopReason {
     /// The sender has closed its side of the connection.
     Ended,
     /// The sender's connection has failed.
@@ -68,38 +68,44 @@ where
             to_central: first,
             is_sending: true,
             has_left: false,
-            has_answered: false,
+            has_responded: false,
         }
     }
 
     /// Relays one request and its response.
-    pub(super) async fn exchange(&mut self, exchange: &mut Exchange) -> End {
+    pub(super) async fn exchange(&mut self, exchange: &mut Exchange) -> ExchangeEnd {
         // Holds pipelined input that arrives before the response has ended.
         let mut next = Bytes::new();
         poll_fn(|cx| {
-            if self.poll_down(cx, |bytes| exchange.received(bytes)).is_ready() {
+            if self.poll_to_client(cx, |bytes| exchange.received(bytes)).is_ready() {
                 // The central proxy's idle timeout can expire while a slow client is still reading the response.
                 let goes_on = exchange.permits_next() && self.is_sending && !self.has_left;
-                return Poll::Ready(if goes_on { End::Next(std::mem::take(&mut next)) } else { End::Closed });
+                return Poll::Ready(if goes_on {
+                    ExchangeEnd::Next(std::mem::take(&mut next))
+                } else {
+                    ExchangeEnd::Closed
+                });
             }
             // Keep reading from the client until its next request begins, to detect a disconnect.
             if next.is_empty()
-                && let Poll::Ready(others) = self.poll_up(cx, |bytes| exchange.sent(bytes))
+                && let Poll::Ready(others) = self.poll_to_central(cx, |bytes| exchange.sent(bytes))
             {
                 next = others;
             }
             if exchange.is_open() && exchange.is_strict() {
-                return Poll::Ready(End::Ambiguous);
+                return Poll::Ready(ExchangeEnd::Ambiguous);
             }
             if exchange.is_open() {
                 self.to_central = [&self.to_central[..], &next].concat().into();
-                return Poll::Ready(End::Open);
+                return Poll::Ready(ExchangeEnd::Open);
             }
             let is_sent = self.to_central.is_empty() || send(cx, &mut self.to_central, self.central).is_ready();
             match exchange.is_complete() && is_sent && self.to_client.is_empty() {
-                true if self.is_sending && exchange.permits_next() => Poll::Ready(End::Next(std::mem::take(&mut next))),
-                true => Poll::Ready(End::Closed),
-                false if self.has_left => Poll::Ready(End::Closed),
+                true if self.is_sending && exchange.permits_next() => {
+                    Poll::Ready(ExchangeEnd::Next(std::mem::take(&mut next)))
+                }
+                true => Poll::Ready(ExchangeEnd::Closed),
+                false if self.has_left => Poll::Ready(ExchangeEnd::Closed),
                 false => Poll::Pending,
             }
         })
@@ -109,10 +115,10 @@ where
     /// Relays all bytes until one side closes its connection.
     pub(super) async fn open(&mut self) {
         poll_fn(|cx| {
-            if self.poll_down(cx, |_| {}).is_ready() {
+            if self.poll_to_client(cx, |_| {}).is_ready() {
                 return Poll::Ready(());
             }
-            let _ = self.poll_up(cx, <[u8]>::len);
+            let _ = self.poll_to_central(cx, <[u8]>::len);
             if self.has_left { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
@@ -121,37 +127,37 @@ where
     /// Sends nothing more to the central proxy, and forwards the rest of its response.
     pub(super) async fn finish(&mut self) {
         let _ = self.central.shutdown().await;
-        poll_fn(|cx| self.poll_down(cx, |_| {})).await;
+        poll_fn(|cx| self.poll_to_client(cx, |_| {})).await;
     }
 
-    /// Relays data to the client. Returns `Ready` when the central proxy has closed or the client no longer accepts
-    /// data.
-    fn poll_down(&mut self, cx: &mut Context<'_>, mut look: impl FnMut(&[u8])) -> Poll<()> {
-        let has_answered = &mut self.has_answered;
+    /// Relays data to the client. Returns `ReadyBytes` when the central proxy has closed or the client no longer
+    /// accepts data.
+    fn poll_to_client(&mut self, cx: &mut Context<'_>, mut look: impl FnMut(&[u8])) -> Poll<()> {
+        let has_answered = &mut self.has_responded;
         let stop = ready!(pass(cx, &mut self.to_client, self.central, self.client, |bytes| {
             *has_answered = true;
             look(bytes);
             bytes.len()
         }));
-        self.has_left |= matches!(stop, Stop::Refused);
+        self.has_left |= matches!(stop, StopReason::Refused);
         Poll::Ready(())
     }
 
-    /// Relays data to the central proxy, and forwards a half-close. Returns `Ready` with any bytes that follow the
+    /// Relays data to the central proxy, and forwards a half-close. Returns `ReadyBytes` with any bytes that follow the
     /// current request.
-    fn poll_up(&mut self, cx: &mut Context<'_>, count: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
+    fn poll_to_central(&mut self, cx: &mut Context<'_>, count: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
         if !self.is_sending {
             return Poll::Pending;
         }
         match ready!(pass(cx, &mut self.to_central, self.client, self.central, count)) {
-            Stop::Others(bytes) => return Poll::Ready(bytes),
-            Stop::Ended => {
+            StopReason::Others(bytes) => return Poll::Ready(bytes),
+            StopReason::Ended => {
                 // Shutting down a TCP stream completes immediately, so one poll is enough.
                 let _ = Pin::new(&mut *self.central).poll_shutdown(cx);
             }
-            Stop::Lost => self.has_left = true,
+            StopReason::Lost => self.has_left = true,
             // Keep reading from the central proxy, which may have sent an error response.
-            Stop::Refused => self.to_central.clear(),
+            StopReason::Refused => self.to_central.clear(),
         }
         self.is_sending = false;
         Poll::Pending
@@ -166,25 +172,25 @@ fn pass(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
     mut count: impl FnMut(&[u8]) -> usize,
-) -> Poll<Stop> {
+) -> Poll<StopReason> {
     loop {
         if ready!(send(cx, held, to)).is_err() {
-            return Poll::Ready(Stop::Refused);
+            return Poll::Ready(StopReason::Refused);
         }
-        let mut space = [MaybeUninit::uninit(); PIECE];
+        let mut space = [MaybeUninit::uninit(); CHUNK_BYTES];
         let mut piece = ReadBuf::uninit(&mut space);
         if ready!(Pin::new(&mut *from).poll_read(cx, &mut piece)).is_err() {
-            return Poll::Ready(Stop::Lost);
+            return Poll::Ready(StopReason::Lost);
         }
         let read = piece.filled();
         if read.is_empty() {
-            return Poll::Ready(Stop::Ended);
+            return Poll::Ready(StopReason::Ended);
         }
         let (passed, others) = read.split_at(count(read));
         if !passed.is_empty() {
             let sent = match Pin::new(&mut *to).poll_write(cx, passed) {
                 Poll::Ready(Ok(sent)) => sent,
-                Poll::Ready(Err(_)) => return Poll::Ready(Stop::Refused),
+                Poll::Ready(Err(_)) => return Poll::Ready(StopReason::Refused),
                 Poll::Pending => 0,
             };
             if sent < passed.len() {
@@ -192,7 +198,7 @@ fn pass(
             }
         }
         if !others.is_empty() {
-            return Poll::Ready(Stop::Others(Bytes::copy_from_slice(others)));
+            return Poll::Ready(StopReason::Others(Bytes::copy_from_slice(others)));
         }
     }
 }

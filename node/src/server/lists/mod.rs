@@ -10,17 +10,17 @@ use bytes::Bytes;
 use http::uri::Uri;
 use http::{HeaderMap, Method, Response, StatusCode};
 
-use super::pages::{Operations, only, text};
+use super::pages::{Operations, method_not_allowed, text};
 use crate::content::Url;
 use crate::family::classify;
 use crate::fault::Fault;
-use crate::proxy::target::{Target, names_nothing, parse_target};
-use crate::repository::Configured;
+use crate::proxy::target::{Target, parse_target, unknown_path};
+use crate::repository::KnownRepositories;
 use crate::repository::metalink::{ROOT, Root};
 
 /// The requested list type and its PATH, without leading or trailing slashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum List<'a> {
+pub(super) enum NodeListKind<'a> {
     Mirrorlist(&'a str),
     Metalink(&'a str),
     AptMirrors(&'a str),
@@ -37,9 +37,9 @@ pub(super) struct Requester<'a> {
     pub(super) host: Option<&'a str>,
 }
 
-impl<'a> List<'a> {
+impl<'a> NodeListKind<'a> {
     /// Parses the path of a list. Except for `proxy.pac`, the query is ignored; dnf adds one to count its users.
-    pub(super) fn named(path: &'a str) -> Option<Self> {
+    pub(super) fn from_path(path: &'a str) -> Option<Self> {
         let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
         let path = path.strip_prefix("/-/")?;
         if path == "proxy.pac" {
@@ -56,17 +56,17 @@ impl<'a> List<'a> {
 }
 
 /// Builds the requested list for this client.
-pub(super) async fn answer(
-    list: List<'_>,
+pub(super) async fn respond(
+    list: NodeListKind<'_>,
     method: &Method,
-    asker: &Requester<'_>,
+    requester: &Requester<'_>,
     operations: &dyn Operations,
-    repos: &Configured,
+    repos: &KnownRepositories,
 ) -> Result<Response<Bytes>, Fault> {
     if method != Method::GET && method != Method::HEAD {
-        return Ok(only("GET, HEAD", "mirror lists are read-only\n"));
+        return Ok(method_not_allowed("GET, HEAD", "mirror lists are read-only\n"));
     }
-    if let List::ProxyPac(Some(url)) = list
+    if let NodeListKind::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
         && !operations.reaches(&url).await
     {
@@ -74,26 +74,26 @@ pub(super) async fn answer(
         // Use 502, because wget retries a 504 for several minutes.
         return Ok(text(StatusCode::BAD_GATEWAY, "text/plain", why));
     }
-    let nodes = operations.nodes(asker.number());
-    let nodes = render::suited(&nodes, &asker.own_name(), asker.address);
+    let nodes = operations.nodes(requester.number());
+    let nodes = render::reachable_nodes(&nodes, &requester.own_name(), requester.address);
     let (kind, body) = match list {
-        List::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes)),
-        List::Mirrorlist(path) => {
+        NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes)),
+        NodeListKind::Mirrorlist(path) => {
             MirroredPath::of(path, repos)?;
             ("text/plain; charset=utf-8", render::mirrorlist(&nodes, path))
         }
-        List::AptMirrors(path) => {
+        NodeListKind::AptMirrors(path) => {
             let place = MirroredPath::of(path, repos)?;
             ("text/plain; charset=utf-8", render::apt_mirrors(&nodes, path, &place.upstreams))
         }
-        List::Metalink(path) => {
+        NodeListKind::Metalink(path) => {
             let path = file(path, repos)?;
             let place = MirroredPath::of(&path, repos)?;
-            let repo = repos.of_root(&place.key);
+            let repo = repos.for_root(&place.key);
             if let Some(repo) = &repo {
-                operations.freshen(repo).await;
+                operations.refresh_mirror_list(repo).await;
             }
-            let root = match repo.and_then(|repo| repo.permitted()) {
+            let root = match repo.and_then(|repo| repo.permitted_versions()) {
                 Some(permitted) => Some(permitted),
                 None => operations.version(&place.key).await.map(|current| Root { current, older: Vec::new() }.into()),
             };
@@ -106,13 +106,14 @@ pub(super) async fn answer(
 /// Returns up to two nodes for a client's setup. The first is the node on the client's own machine, or else the one
 /// assigned to the client. This node is always included, because the name that the user typed is likely to outlast
 /// other nodes' addresses.
-pub(super) fn for_set_up(asker: &Requester<'_>, operations: &dyn Operations) -> Vec<String> {
-    let own = asker.own_name();
-    let mut nodes = render::suited(&operations.nodes_for_new(asker.number()), &own, asker.address);
-    let is_here = asker.local.is_some_and(|local| local.ip().to_canonical() == asker.address);
+pub(super) fn nodes_for_setup(requester: &Requester<'_>, operations: &dyn Operations) -> Vec<String> {
+    let own = requester.own_name();
+    let mut nodes =
+        render::reachable_nodes(&operations.nodes_for_new_client(requester.number()), &own, requester.address);
+    let is_here = requester.local.is_some_and(|local| local.ip().to_canonical() == requester.address);
     let runs_there = |node: &String| match *node == own {
         true => is_here,
-        false => node.parse().is_ok_and(|node: SocketAddr| node.ip() == asker.address),
+        false => node.parse().is_ok_and(|node: SocketAddr| node.ip() == requester.address),
     };
     if let Some(place) = nodes.iter().position(runs_there) {
         nodes.rotate_left(place);
@@ -157,7 +158,7 @@ struct MirroredPath {
 
 impl MirroredPath {
     /// Resolves a PATH. Rejects any path that does not name a repository, so that it never appears in a list.
-    fn of(path: &str, repos: &Configured) -> Result<Self, Fault> {
+    fn of(path: &str, repos: &KnownRepositories) -> Result<Self, Fault> {
         let uri: Uri = format!("/{path}").parse().map_err(|_| Fault::bad_request("the path is malformed"))?;
         match parse_target(&Method::GET, &uri, &HeaderMap::new(), |name| repos.is_repo(name), |_| false, None)? {
             Target::Resource(url) => {
@@ -165,10 +166,10 @@ impl MirroredPath {
                 Ok(Self { upstreams: named.sources, key: named.key })
             }
             Target::Repo { name, rest } => {
-                let named = repos.named(&name, rest.trim_end_matches('/'))?;
+                let named = repos.resolve_path(&name, rest.trim_end_matches('/'))?;
                 Ok(Self { upstreams: named.sources, key: named.key })
             }
-            Target::Above(path) | Target::Registry(path) => Err(names_nothing(&path)),
+            Target::Above(path) | Target::Registry(path) => Err(unknown_path(&path)),
             Target::Own(_) | Target::Foreign(_) | Target::List { .. } | Target::Tunnel { .. } | Target::Server => {
                 Err(Fault::bad_request(
                     "the list type must be followed by a repository: HOST/PATH or the name of a [repos.NAME] section",
@@ -179,8 +180,8 @@ impl MirroredPath {
 }
 
 /// Returns the file that a metalink describes. For a repository path, this is its top-level metadata.
-fn file(path: &str, repos: &Configured) -> Result<String, Fault> {
-    let is_file = classify(&MirroredPath::of(path, repos)?.key).class.is_ours();
+fn file(path: &str, repos: &KnownRepositories) -> Result<String, Fault> {
+    let is_file = classify(&MirroredPath::of(path, repos)?.key).class.is_repository_content();
     Ok(if is_file { path.to_owned() } else { format!("{path}{ROOT}") })
 }
 

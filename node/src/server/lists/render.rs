@@ -11,12 +11,12 @@ const NODES_MAX: usize = 32;
 
 /// Returns the nodes that this client can reach, in order. `None` stands for this node, which is listed as `own`. An
 /// IPv4 client gets no IPv6 addresses, and an IPv6 client gets IPv4 addresses last.
-pub(super) fn suited(nodes: &[Option<SocketAddr>], own: &str, client: IpAddr) -> Vec<String> {
+pub(super) fn reachable_nodes(nodes: &[Option<SocketAddr>], own: &str, client: IpAddr) -> Vec<String> {
     let mut ranked: Vec<(bool, String)> = Vec::new();
     for node in nodes {
         let listed = match node {
             None => Some((false, own.to_owned())),
-            Some(address) => elsewhere(*address, client),
+            Some(address) => peer_entry(*address, client),
         };
         ranked.extend(listed.filter(|(_, node)| ranked.iter().all(|(_, known)| known != node)));
     }
@@ -26,7 +26,7 @@ pub(super) fn suited(nodes: &[Option<SocketAddr>], own: &str, client: IpAddr) ->
 
 /// Returns whether another node is listed last, and its list entry. Returns `None` if the client cannot reach the
 /// address.
-fn elsewhere(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
+fn peer_entry(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
     let ip = address.ip().to_canonical();
     let is_on_one_link = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let is_out_of_reach = ip.is_loopback() || ip.is_unspecified() || is_on_one_link || client.is_ipv4() && ip.is_ipv6();
@@ -140,10 +140,10 @@ mod tests {
             ("192.0.2.9", &["192.0.2.2:1", "lab1:3142", "192.0.2.3:1"][..]),
             ("2001:db8::9", &["[2001:db8::2]:1", "lab1:3142", "192.0.2.2:1", "192.0.2.3:1"]),
         ] {
-            assert_eq!(suited(&nodes, "lab1:3142", client.parse().unwrap()), expected, "{client}");
+            assert_eq!(reachable_nodes(&nodes, "lab1:3142", client.parse().unwrap()), expected, "{client}");
         }
         let many: Vec<_> = (0..200).map(|i| Some(SocketAddr::from(([192, 0, 2, i], 1)))).collect();
-        assert_eq!(suited(&many, "lab1:3142", "192.0.2.9".parse().unwrap()).len(), NODES_MAX);
+        assert_eq!(reachable_nodes(&many, "lab1:3142", "192.0.2.9".parse().unwrap()).len(), NODES_MAX);
     }
 
     #[test]

@@ -3,18 +3,18 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::config::Repo;
 
-fn repos() -> Configured {
+fn repos() -> KnownRepositories {
     let repo = Repo {
         upstreams: vec!["https://one.example.org/pub/lab".into(), "http://two.example.org".into()],
         metalink: None,
         keyring: None,
     };
-    Configured::new(&BTreeMap::from([("lab".to_owned(), repo)])).unwrap()
+    KnownRepositories::new(&BTreeMap::from([("lab".to_owned(), repo)])).unwrap()
 }
 
 #[test]
 fn paths_name_lists() {
-    use List::*;
+    use NodeListKind::*;
     for (path, list) in [
         ("/-/mirrorlist/lab/x", Some(Mirrorlist("lab/x"))),
         ("/-/mirrorlist/lab/?countme=1", Some(Mirrorlist("lab"))),
@@ -29,7 +29,7 @@ fn paths_name_lists() {
         ("/", None),
         ("/mirrorlist/lab", None),
     ] {
-        assert_eq!(List::named(path), list, "{path}");
+        assert_eq!(NodeListKind::from_path(path), list, "{path}");
     }
 }
 

@@ -12,8 +12,8 @@ use super::setup;
 use crate::family;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::{Series, Sums};
-use crate::telemetry::status::{Health, Status, Why};
+use crate::telemetry::history::{Series, TrafficTotals};
+use crate::telemetry::status::{Explanation, Health, Status};
 use markup::{Escaped, Markup, command, duration, push, text};
 use sections::SECTIONS;
 
@@ -23,7 +23,7 @@ pub struct View<'a> {
     pub status: &'a Status,
     pub health: &'a Health,
     /// Traffic of the last hours, the latest first.
-    pub hours: &'a [(Timestamp, Sums)],
+    pub hours: &'a [(Timestamp, TrafficTotals)],
     pub now: Timestamp,
 }
 
@@ -67,7 +67,7 @@ pub(super) fn overview(view: &View<'_>) -> Markup {
         }
         if section.id == "figures" {
             out += CHART;
-            out += &question("");
+            out += &search_form("");
         }
     }
     out + END
@@ -93,9 +93,9 @@ fn up(view: &View<'_>) -> String {
 }
 
 /// Renders `/-/why`, which explains how the files that match `name` were served.
-pub(super) fn why(status: &Status, name: &str, why: &Result<Why, Fault>, now: Timestamp) -> Markup {
+pub(super) fn why(status: &Status, name: &str, why: &Result<Explanation, Fault>, now: Timestamp) -> Markup {
     let mut out = begin(&status.node.name, "Find a file", Page::Why);
-    out += &question(name.trim());
+    out += &search_form(name.trim());
     let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
     match why {
         Err(fault) => push(&mut out, format_args!("<p class=bad>{}</p>", Escaped(&fault.to_string()))),
@@ -130,7 +130,7 @@ pub(super) fn why(status: &Status, name: &str, why: &Result<Why, Fault>, now: Ti
 }
 
 /// Renders the search form for files.
-fn question(name: &str) -> Markup {
+fn search_form(name: &str) -> Markup {
     format!(
         "<form action=/-/why role=search><label for=name>Search for</label>\
          <input id=name name=name type=search value=\"{}\" placeholder=\"package, file or URL\" required maxlength=1000>\
@@ -168,7 +168,7 @@ pub(super) fn clients(status: &Status, address: &str) -> Markup {
                 client.name,
                 text(client.title),
                 // The template is trusted and must not be truncated, so only the address is escaped.
-                command(setup::by_hand(client, &text(address)).trim_end())
+                command(setup::manual_setup(client, &text(address)).trim_end())
             ),
         );
     }

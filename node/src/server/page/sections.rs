@@ -7,8 +7,10 @@ use super::markup::{
 };
 use crate::os::clock::Timestamp;
 use crate::server::setup;
-use crate::telemetry::history::Sums;
-use crate::telemetry::status::{Client, Download, Failure, Member, Popular, Prefetcher, Refused, Repo, Saving};
+use crate::telemetry::history::TrafficTotals;
+use crate::telemetry::status::{
+    Client, Download, Failure, Member, PopularPackage, Prefetcher, RefusedClient, Repo, ServerSavings,
+};
 
 /// Maximum number of errors shown. Each node of the site can report about twenty.
 const ERRORS_SHOWN: usize = 30;
@@ -24,15 +26,15 @@ pub(super) struct Section {
 /// All sections, in page order.
 pub(super) const SECTIONS: [Section; 13] = [
     Section { id: "start", heading: "Set up the first client", render: start },
-    Section { id: "trouble", heading: "", render: trouble },
+    Section { id: "trouble", heading: "", render: problems },
     Section { id: "unreachable", heading: "Unreachable servers", render: unreachable },
-    Section { id: "figures", heading: "", render: figures },
+    Section { id: "figures", heading: "", render: statistics },
     Section { id: "downloads", heading: "Downloads in progress", render: downloads },
     Section { id: "nodes", heading: "Nodes", render: nodes },
     Section { id: "clients", heading: "Clients", render: clients },
     Section { id: "popular", heading: "Popular", render: popular },
     Section { id: "repositories", heading: "Repositories", render: repositories },
-    Section { id: "helper", heading: "Prefetcher", render: helpers },
+    Section { id: "helper", heading: "Prefetcher", render: prefetchers },
     Section { id: "servers", heading: "Savings by server", render: servers },
     Section { id: "errors", heading: "Recent errors", render: errors },
     Section { id: "traffic", heading: "Traffic per hour", render: traffic },
@@ -50,12 +52,12 @@ fn start(view: &View<'_>) -> Markup {
     )
 }
 
-fn trouble(view: &View<'_>) -> Markup {
+fn problems(view: &View<'_>) -> Markup {
     let mut out = Markup::new();
     for reason in &view.health.degraded {
         push(&mut out, format_args!("<p class=bad><strong>Degraded.</strong> {}</p>", Escaped(reason)));
     }
-    for (node, reason) in view.status.others_degraded() {
+    for (node, reason) in view.status.degraded_peers() {
         push(
             &mut out,
             format_args!("<p class=bad><strong>{} is degraded.</strong> {}</p>", Escaped(node), Escaped(reason)),
@@ -76,7 +78,7 @@ fn trouble(view: &View<'_>) -> Markup {
         );
     }
     // Mention other sites only to a lone node, whose administrator may have forgotten to join one.
-    if !view.status.has_others() {
+    if !view.status.has_peers() {
         for site in view.status.site.other_sites() {
             push(&mut out, format_args!("<p class=note>{}</p>", sentence(&site)));
         }
@@ -95,16 +97,16 @@ fn clients(view: &View<'_>) -> Markup {
     };
     let mut columns =
         vec![Head("Client"), Number("Last seen"), Number("Requests"), Number("Received"), Number("Saved")];
-    columns.extend(view.status.has_others().then_some(Text("From")));
-    let mut out = table("Clients", &columns, &view.status.clients_of_site().iter().map(row).collect::<Vec<_>>());
-    let row = |(node, it): &(&str, &Refused)| {
+    columns.extend(view.status.has_peers().then_some(Text("From")));
+    let mut out = table("Clients", &columns, &view.status.site_clients().iter().map(row).collect::<Vec<_>>());
+    let row = |(node, it): &(&str, &RefusedClient)| {
         let mut row = vec![text(&it.name), ago(it.last_seen), number(it.times)];
         row.extend(at(view, node));
         row
     };
     let mut columns = vec![Head("Refused"), Number("Last"), Number("Times")];
-    columns.extend(view.status.has_others().then_some(Text("By")));
-    out += &table("Refused clients", &columns, &view.status.refused_of_site().iter().map(row).collect::<Vec<_>>());
+    columns.extend(view.status.has_peers().then_some(Text("By")));
+    out += &table("Refused clients", &columns, &view.status.site_refused().iter().map(row).collect::<Vec<_>>());
     if !view.status.permit.is_empty() {
         out +=
             "<p>To allow the clients that this node refused, add these lines to its configuration and restart it:</p>";
@@ -114,7 +116,7 @@ fn clients(view: &View<'_>) -> Markup {
 }
 
 fn servers(view: &View<'_>) -> Markup {
-    let row = |it: &Saving| {
+    let row = |it: &ServerSavings| {
         let saved = (it.bytes > 0).then(|| it.bytes_saved as f64 / it.bytes as f64);
         vec![text(&it.name), number(it.requests), bytes(it.bytes), bytes(it.bytes_saved), percent(saved)]
     };
@@ -129,24 +131,24 @@ fn servers(view: &View<'_>) -> Markup {
 }
 
 /// Renders a headline number with a short explanation.
-fn figure(name: &str, value: &str, note: &str) -> Markup {
+fn statistic(name: &str, value: &str, note: &str) -> Markup {
     format!("<div><dt>{name}</dt><dd>{value}</dd><dd class=note>{note}</dd></div>")
 }
 
-fn figures(view: &View<'_>) -> Markup {
+fn statistics(view: &View<'_>) -> Markup {
     let (cache, history) = (&view.status.cache, &view.status.site.history);
-    let time = |sums: &Sums| match sums.time_saved() {
+    let time = |sums: &TrafficTotals| match sums.time_saved() {
         Some(time) if time.as_secs() > 0 => format!("about {} of download time", duration(time)),
         _ => "of upstream traffic".into(),
     };
     let today = &history.today;
     let mut out = Markup::from("<dl>");
-    out += &figure("Saved today", &bytes(today.bytes_saved), &time(today));
-    out += &figure("Saved in total", &bytes(history.total.bytes_saved), &time(&history.total));
+    out += &statistic("Saved today", &bytes(today.bytes_saved), &time(today));
+    out += &statistic("Saved in total", &bytes(history.total.bytes_saved), &time(&history.total));
     let asked = format!("of {} today", plural(today.hits + today.misses, "request"));
-    out += &figure("Hits by request", &percent(today.hit_ratio()), &asked);
+    out += &statistic("Hits by request", &percent(today.hit_ratio()), &asked);
     let sent = format!("of {} today", bytes(today.bytes_to_clients));
-    out += &figure("Hits by byte", &percent(today.byte_hit_ratio()), &sent);
+    out += &statistic("Hits by byte", &percent(today.byte_hit_ratio()), &sent);
     let fill = format!(
         "<meter min=0 max={1} value={0} aria-label=\"Cache usage\"></meter> of {2}{3}",
         cache.bytes,
@@ -154,13 +156,13 @@ fn figures(view: &View<'_>) -> Markup {
         bytes(cache.limit_bytes),
         cache.shares(bytes).map(|shares| format!(": {shares}")).unwrap_or_default(),
     );
-    out += &figure("Cached on this node", &bytes(cache.bytes), &fill);
-    out += &figure("Objects on this node", &number(cache.objects), "packages, metadata and images");
+    out += &statistic("Cached on this node", &bytes(cache.bytes), &fill);
+    out += &statistic("Objects on this node", &number(cache.objects), "packages, metadata and images");
     let nodes = &view.status.site.nodes;
     if nodes.len() > 1 {
         let (objects, stored) = nodes.iter().fold((0, 0), |(o, b), node| (o + node.objects, b + node.bytes));
         let note = format!("{} on {}", plural(objects, "object"), plural(nodes.len() as u64, "node"));
-        out += &figure("Cached in the site", &bytes(stored), &note);
+        out += &statistic("Cached in the site", &bytes(stored), &note);
     }
     out + "</dl>"
 }
@@ -186,13 +188,13 @@ fn downloads(view: &View<'_>) -> Markup {
         row
     };
     let mut columns = vec![Head("File"), Text("So far"), Number("Rate"), Number("Readers"), Text("From")];
-    columns.extend(view.status.has_others().then_some(Text("To")));
-    table("Downloads in progress", &columns, &view.status.downloads_of_site().iter().map(row).collect::<Vec<_>>())
+    columns.extend(view.status.has_peers().then_some(Text("To")));
+    table("Downloads in progress", &columns, &view.status.site_downloads().iter().map(row).collect::<Vec<_>>())
 }
 
 /// Returns the node's name for a table cell, or `None` if the site has only one node.
 fn at(view: &View<'_>, node: &str) -> Option<Markup> {
-    view.status.has_others().then(|| text(node))
+    view.status.has_peers().then(|| text(node))
 }
 
 /// Renders a download's source, with a label unless the source is upstream.
@@ -207,8 +209,8 @@ fn source(download: &Download) -> Markup {
 fn file(url: &str) -> Markup {
     let url = url.split('?').next().unwrap_or_default();
     match url.rsplit_once('/') {
-        Some((folder, name)) if !name.is_empty() => {
-            format!("{}<small>{}/</small>", Escaped(name), Escaped(folder))
+        Some((dir, name)) if !name.is_empty() => {
+            format!("{}<small>{}/</small>", Escaped(name), Escaped(dir))
         }
         _ => text(url),
     }
@@ -250,7 +252,7 @@ fn nodes(view: &View<'_>) -> Markup {
 
 fn popular(view: &View<'_>) -> Markup {
     let copies = |copies: u64| if copies == 0 { "–".into() } else { number(copies) };
-    let row = |p: &Popular| vec![text(&p.name), format!("{:.0}", p.demand.max(1.0)), copies(p.copies)];
+    let row = |p: &PopularPackage| vec![text(&p.name), format!("{:.0}", p.demand.max(1.0)), copies(p.copies)];
     let columns = [Column::Head("Package"), Column::Number("Requests"), Column::Number("Copies")];
     table("Popular packages", &columns, &view.status.popular.iter().map(row).collect::<Vec<_>>())
 }
@@ -259,7 +261,7 @@ fn repositories(view: &View<'_>) -> Markup {
     use Column::{Head, Number, Text};
     let node = &view.status.node.address;
     let row = |repo: &Repo| {
-        let made = repo.made();
+        let made = repo.published();
         // A repository that is not configured is named by its URL.
         let here = match repo.name.contains('/') {
             true => text(&repo.name),
@@ -281,25 +283,25 @@ fn repositories(view: &View<'_>) -> Markup {
         ]
     };
     let columns = [Head("Repository"), Text("Published"), Number("Age"), Number("Packages"), Text("Upstream")];
-    table("Repositories", &columns, &view.status.repos_of_site().into_iter().map(row).collect::<Vec<_>>())
+    table("Repositories", &columns, &view.status.site_repos().into_iter().map(row).collect::<Vec<_>>())
 }
 
-fn helpers(view: &View<'_>) -> Markup {
+fn prefetchers(view: &View<'_>) -> Markup {
     let one = |(node, it): (&str, &Prefetcher)| match at(view, node) {
-        Some(node) => format!("<h3>{node}</h3>{}", helper(it)),
-        None => helper(it),
+        Some(node) => format!("<h3>{node}</h3>{}", prefetcher(it)),
+        None => prefetcher(it),
     };
-    view.status.prefetching_of_site().into_iter().map(one).collect()
+    view.status.site_prefetchers().into_iter().map(one).collect()
 }
 
-fn helper(helper: &Prefetcher) -> Markup {
-    let current = helper.current.as_ref().map_or_else(String::new, |current| {
-        let left = helper.seconds_left.map_or_else(String::new, |seconds| {
+fn prefetcher(prefetcher: &Prefetcher) -> Markup {
+    let current = prefetcher.current.as_ref().map_or_else(String::new, |current| {
+        let left = prefetcher.seconds_left.map_or_else(String::new, |seconds| {
             format!(", {} left", duration(std::time::Duration::from_secs(seconds)))
         });
         format!("<p>{} at {}/s{left}</p>", file(&current.url), bytes(current.rate))
     });
-    let missing = helper.missing.iter().take(10).map(|missing| format!("<li>{}</li>", text(missing)));
+    let missing = prefetcher.missing.iter().take(10).map(|missing| format!("<li>{}</li>", text(missing)));
     let missing: String = missing.collect();
     let missing = match missing.is_empty() {
         true => String::new(),
@@ -307,11 +309,11 @@ fn helper(helper: &Prefetcher) -> Markup {
     };
     format!(
         "<p><progress max={} value={} aria-label=\"Packages present\"></progress> {} of {} selected packages are cached; {}.</p>{current}{missing}",
-        helper.wanted.max(1),
-        helper.present,
-        number(helper.present),
-        number(helper.wanted),
-        text(&helper.doing)
+        prefetcher.wanted.max(1),
+        prefetcher.present,
+        number(prefetcher.present),
+        number(prefetcher.wanted),
+        text(&prefetcher.doing)
     )
 }
 
@@ -331,13 +333,13 @@ fn errors(view: &View<'_>) -> Markup {
         vec![file(&failure.what) + &at, text(&failure.why), number(failure.times), ago]
     };
     let columns = [Column::Head("Request"), Column::Text("Error"), Column::Number("Times"), Column::Number("Last")];
-    let errors = view.status.errors_of_site();
+    let errors = view.status.site_errors();
     table("Recent errors", &columns, &errors.iter().take(ERRORS_SHOWN).map(row).collect::<Vec<_>>())
 }
 
 /// Renders the chart's data as a table, which is also accessible to screen readers.
 fn traffic(view: &View<'_>) -> Markup {
-    let row = |(at, sums): &(Timestamp, Sums)| {
+    let row = |(at, sums): &(Timestamp, TrafficTotals)| {
         vec![
             at.local_minute(),
             bytes(sums.bytes_to_clients),

@@ -1,12 +1,14 @@
 use super::markup::ROWS_MAX;
 use super::*;
 use crate::telemetry::history::{History, Span};
-use crate::telemetry::status::{Client, Failure, Found, Lookup, Popular, Reason, Refused, Repo, Request};
+use crate::telemetry::status::{
+    Client, ExplainedFile, Failure, Lookup, PopularPackage, Reason, RefusedClient, Repo, Request,
+};
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
-fn shown(status: &Status, health: &Health) -> Markup {
-    let hours = [(NOW, Sums { bytes_from_disk: 5 << 20, requests: 1234, ..Sums::default() })];
+fn rendered(status: &Status, health: &Health) -> Markup {
+    let hours = [(NOW, TrafficTotals { bytes_from_disk: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
     overview(&View { status, health, hours: &hours, now: NOW })
 }
 
@@ -15,14 +17,14 @@ fn the_page_shows_what_there_is() {
     let health = Health { degraded: vec!["disk <full>".into()], unreachable: vec!["example.net: refused".into()] };
     let mut status = Status::example();
     status.errors.push(Failure { at: NOW, what: "http://example.org/a.rpm".into(), why: "no route".into(), times: 3 });
-    status.popular.push(Popular { name: "vlc".into(), demand: 4.5, copies: 2 });
+    status.popular.push(PopularPackage { name: "vlc".into(), demand: 4.5, copies: 2 });
     let last_seen = status.node.started;
     let name = "192.0.2.7".into();
     status.clients.push(Client { name, requests: 3, bytes: 1 << 20, bytes_saved: 1 << 19, last_seen });
-    status.refused.push(Refused { name: "198.51.100.7".into(), times: 2, last_seen });
+    status.refused.push(RefusedClient { name: "198.51.100.7".into(), times: 2, last_seen });
     status.permit = "allow = [\"private\", \"198.51.100.7\"]".into();
     status.repos[0].roots[0].made = Some(NOW.unix_seconds() - 5 * 3600);
-    let page = shown(&status, &health);
+    let page = rendered(&status, &health);
     for text in [
         "<h1>lab1</h1>",
         "up <span id=up>2 h</span>",
@@ -55,9 +57,9 @@ fn the_page_shows_what_there_is() {
 fn a_node_that_nobody_has_used_says_how_to_begin() {
     let mut status = Status::example();
     status.site.history.total.requests = 1;
-    assert!(!shown(&status, &Health::default()).contains("/-/setup"));
+    assert!(!rendered(&status, &Health::default()).contains("/-/setup"));
     status.site.history.total.requests = 0;
-    let page = shown(&status, &Health::default());
+    let page = rendered(&status, &Health::default());
     assert!(
         page.contains("<code>curl -fsS --connect-timeout 5 http://192.0.2.1:3142/-/setup | sudo sh</code>"),
         "{page}"
@@ -71,7 +73,7 @@ fn the_sums_of_the_site_are_shown_on_every_node() {
     let mut other = status.site.nodes[0].clone();
     (other.id, other.name, other.objects, other.bytes) = ("x".into(), "lab2".into(), 289, 4 << 30);
     status.site.nodes.push(other);
-    let page = shown(&status, &Health::default());
+    let page = rendered(&status, &Health::default());
     assert!(page.contains("<dt>Cached in the site</dt><dd>16.0 GiB</dd><dd class=note>5,000 objects on 2 nodes</dd>"));
     assert!(page.contains("<a href=\"http://192.0.2.1:3142/-/\">lab2</a>"), "{page}");
 }
@@ -90,7 +92,7 @@ fn nothing_that_came_from_outside_is_markup_and_nothing_is_loaded_from_elsewhere
         let mut other = status.site.nodes[0].clone();
         (other.id, other.name, other.address, other.state) = ("x".into(), evil.into(), evil.into(), evil.into());
         status.site.nodes.push(other);
-        status.popular.push(Popular { name: evil.into(), demand: 1.0, copies: 1 });
+        status.popular.push(PopularPackage { name: evil.into(), demand: 1.0, copies: 1 });
         (status.repos[0].name, status.repos[0].metalink) = (evil.into(), Some(evil.into()));
         status.repos.push(Repo {
             name: format!("http://example.org/{evil}"),
@@ -113,10 +115,10 @@ fn nothing_that_came_from_outside_is_markup_and_nothing_is_loaded_from_elsewhere
         };
         let reason = Reason { at: NOW, url: evil.into(), why: evil.into() };
         let now = Lookup { url: evil.into(), would: evil.into(), nodes: vec![evil.into()], ..Lookup::default() };
-        let found = vec![Found { now, requests: vec![request], reasons: vec![reason] }];
-        let found = Ok(Why { name: evil.into(), found, more: 1 });
+        let found = vec![ExplainedFile { now, requests: vec![request], reasons: vec![reason] }];
+        let found = Ok(Explanation { name: evil.into(), found, more: 1 });
         [
-            shown(&status, &health),
+            rendered(&status, &health),
             clients(&status, evil),
             why(&status, evil, &found, NOW),
             why(&status, evil, &Err(Fault::bad_request(evil)), NOW),
@@ -146,7 +148,7 @@ fn an_event_is_bounded_and_has_every_section_of_the_page() {
     let health = Health::default();
     let view = View { status: &status, health: &health, hours: &[], now: NOW };
     let mut history = History::default();
-    history.record(NOW, Sums::default());
+    history.record(NOW, TrafficTotals::default());
     let json = event(&view, &history.recent(Span::Hour, NOW));
     assert!(json.len() < 512 * 1024, "{}", json.len());
     assert!(!json.contains('\n'), "an event is one line");

@@ -14,14 +14,17 @@ use tokio::io::{DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::cluster::description::understand;
-use crate::cluster::transfer::{self, Following, Incoming, Known, Question, Reply, TransferPatience, Trouble, What};
+use crate::cluster::description::decode;
+use crate::cluster::transfer::{
+    self, FinishedTransfer, GrowingTransfer, KnownContent, ObjectRequest, PeerResponse, TransferError,
+    TransferErrorKind, TransferTimeouts,
+};
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::Class;
-use crate::fetch::tests::handles_in;
-use crate::fetch::{Download, HELD_BACK, NewDownload, Source};
+use crate::fetch::tests::services_in;
+use crate::fetch::{Download, HELD_BACK_BYTES, NewDownload, Source};
 use crate::os::clock::Timestamp;
-use crate::store::{Head, Plan, Store};
+use crate::store::{Head, ObjectPlan, Store};
 use crate::upstream::{self, Upstreams};
 
 const PEER: NodeId = NodeId([1; 16]);
@@ -53,10 +56,10 @@ impl Node {
 
     fn with(dir: &TempDir, limits: Limits) -> Self {
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let handles = handles_in(dir, &clock);
+        let services = services_in(dir, &clock);
         let (store, upstreams, telemetry) =
-            (handles.store.clone(), handles.upstreams.clone(), handles.telemetry.clone());
-        let fetcher = Fetcher::new(handles);
+            (services.store.clone(), services.upstreams.clone(), services.telemetry.clone());
+        let fetcher = Fetcher::new(services);
         let service = PeerService::new(fetcher.clone(), telemetry.clone(), clock.clone(), limits);
         Self { store, fetcher, upstreams, telemetry, clock, service }
     }
@@ -70,11 +73,16 @@ impl Node {
     }
 
     /// Begins a download; the test is the server at the other end of the stream.
-    async fn fly(&self, origin: &Origin, total: Option<usize>, digest: Option<Digest>) -> (Arc<Download>, TcpStream) {
-        self.depart(origin, total, digest, true).await
+    async fn start_download(
+        &self,
+        origin: &Origin,
+        total: Option<usize>,
+        digest: Option<Digest>,
+    ) -> (Arc<Download>, TcpStream) {
+        self.begin_download(origin, total, digest, true).await
     }
 
-    async fn depart(
+    async fn begin_download(
         &self,
         origin: &Origin,
         total: Option<usize>,
@@ -82,32 +90,40 @@ impl Node {
         keep: bool,
     ) -> (Arc<Download>, TcpStream) {
         let url = origin.url();
-        let patience = upstream::Patience { connect: LONG, head: LONG, stall: LONG };
-        let request =
-            upstream::Request { method: Method::GET, url: url.clone(), fields: HeaderMap::new(), body: None, patience };
-        let (answer, server) = tokio::join!(self.upstreams.fetch(request), origin.answer(total));
-        let plan = Plan { digest, ..plan(url.as_str(), total) };
-        let source = Source::Upstream(Box::new(answer.unwrap()));
+        let timeout = upstream::Timeouts { connect: LONG, head: LONG, stall: LONG };
+        let request = upstream::Request {
+            method: Method::GET,
+            url: url.clone(),
+            headers: HeaderMap::new(),
+            body: None,
+            timeouts: timeout,
+        };
+        let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.upstream_response(total));
+        let plan = ObjectPlan { digest, ..plan(url.as_str(), total) };
+        let source = Source::Upstream(Box::new(response.unwrap()));
         let mut new_download = NewDownload::new(plan, source, vec![url], HeaderMap::new());
-        new_download.terms.keep = keep;
+        new_download.options.keep = keep;
         let Ok(download) = self.fetcher.start(new_download) else { panic!("not begun") };
         (download, server)
     }
 
     /// Asks, with the stream's other end at the service; what `hear` makes of the reply, and how it ended at the service.
-    async fn ask<T>(
+    async fn send_request<T>(
         &self,
-        question: Question,
-        hear: impl AsyncFnOnce(Result<Reply<DuplexStream>, Trouble>) -> T,
-    ) -> (T, Ended) {
+        request: ObjectRequest,
+        hear: impl AsyncFnOnce(Result<PeerResponse<DuplexStream>, TransferError>) -> T,
+    ) -> (T, TransferOutcome) {
         let (mine, theirs) = duplex(16 * 1024);
-        let asked = async { hear(transfer::ask(OTHER, mine, &question, patient()).await).await };
+        let asked = async { hear(transfer::send_request(OTHER, mine, &request, long_timeouts()).await).await };
         tokio::join!(asked, self.service.serve(PEER, theirs))
     }
 
     /// Asks for what is stored, whole or in part: the pieces, and how it ended at both ends.
-    async fn receive(&self, question: Question) -> (Vec<(u64, Vec<u8>)>, Result<(), Trouble>, Ended) {
-        let ((pieces, end), ended) = self.ask(question, async |reply| drain(finished(reply)).await).await;
+    async fn receive(
+        &self,
+        request: ObjectRequest,
+    ) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>, TransferOutcome) {
+        let ((pieces, end), ended) = self.send_request(request, async |reply| drain(finished(reply)).await).await;
         (pieces, end, ended)
     }
 }
@@ -124,7 +140,7 @@ impl Origin {
         Url::parse(&format!("http://{}/a.rpm", self.0.local_addr().unwrap())).unwrap()
     }
 
-    async fn answer(&self, total: Option<usize>) -> TcpStream {
+    async fn upstream_response(&self, total: Option<usize>) -> TcpStream {
         let (mut stream, _) = self.0.accept().await.unwrap();
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
@@ -138,7 +154,7 @@ impl Origin {
     }
 
     /// Has anybody come whom the test has not let in?
-    fn was_asked(&self) -> bool {
+    fn was_requested(&self) -> bool {
         self.0.accept().now_or_never().is_some()
     }
 }
@@ -149,56 +165,56 @@ async fn send(server: &mut TcpStream, part: &[u8], total: Option<usize>) {
     server.write_all(if total.is_some() { part } else { &framed }).await.unwrap();
 }
 
-fn plan(url: &str, total: Option<usize>) -> Plan {
+fn plan(url: &str, total: Option<usize>) -> ObjectPlan {
     let url = Url::parse(url).unwrap();
-    let fields = HeaderMap::from_iter([(http::header::ETAG, HeaderValue::from_static("\"1\""))]);
-    let head = Head { status: StatusCode::OK, fields };
+    let headers = HeaderMap::from_iter([(http::header::ETAG, HeaderValue::from_static("\"1\""))]);
+    let head = Head { status: StatusCode::OK, headers };
     let total = total.map(|total| total as u64);
-    Plan { key: url.key_hash(), url, class: Class::Package, head, total, digest: None, confirmed_at: None }
+    ObjectPlan { key: url.key_hash(), url, class: Class::Package, head, total, digest: None, confirmed_at: None }
 }
 
-fn patient() -> TransferPatience {
-    TransferPatience { first_byte: LONG, stall: LONG }
+fn long_timeouts() -> TransferTimeouts {
+    TransferTimeouts { first_byte: LONG, stall: LONG }
 }
 
-fn question(url: &str) -> Question {
+fn object_request(url: &str) -> ObjectRequest {
     let key = Url::parse(url).unwrap().key_hash();
-    Question { key: Key(key.0), known: Known::Nothing, want: Want::Content, spans: Vec::new() }
+    ObjectRequest { key: Key(key.0), known: KnownContent::Nothing, want: Want::Content, spans: Vec::new() }
 }
 
 fn spans(ranges: &[Range<usize>]) -> Vec<Span> {
     ranges.iter().map(|range| Span { start: range.start as u64, end: range.end as u64 }).collect()
 }
 
-fn finished<S>(reply: Result<Reply<S>, Trouble>) -> Incoming<S> {
+fn finished<S>(reply: Result<PeerResponse<S>, TransferError>) -> FinishedTransfer<S> {
     match reply {
-        Ok(Reply::Finished(incoming)) => incoming,
+        Ok(PeerResponse::Finished(incoming)) => incoming,
         Ok(_) => panic!("not finished"),
-        Err(trouble) => panic!("{trouble}"),
+        Err(failure) => panic!("{failure}"),
     }
 }
 
-fn growing<S>(reply: Result<Reply<S>, Trouble>) -> Following<S> {
+fn growing<S>(reply: Result<PeerResponse<S>, TransferError>) -> GrowingTransfer<S> {
     match reply {
-        Ok(Reply::Growing(following)) => following,
+        Ok(PeerResponse::Growing(following)) => following,
         Ok(_) => panic!("not growing"),
-        Err(trouble) => panic!("{trouble}"),
+        Err(failure) => panic!("{failure}"),
     }
 }
 
-async fn drain(mut incoming: Incoming<DuplexStream>) -> (Vec<(u64, Vec<u8>)>, Result<(), Trouble>) {
+async fn drain(mut incoming: FinishedTransfer<DuplexStream>) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>) {
     let mut pieces = Vec::new();
     loop {
         match incoming.next().await {
             Ok(Some((offset, bytes))) => pieces.push((offset, bytes.to_vec())),
             Ok(None) => return (pieces, Ok(())),
-            Err(trouble) => return (pieces, Err(trouble)),
+            Err(failure) => return (pieces, Err(failure)),
         }
     }
 }
 
 /// Reads a growing object until so many bytes of it have come.
-async fn follow_until(following: &mut Following<DuplexStream>, got: &mut Vec<u8>, length: usize) {
+async fn follow_until(following: &mut GrowingTransfer<DuplexStream>, got: &mut Vec<u8>, length: usize) {
     while got.len() < length {
         let (offset, bytes) = following.next().await.unwrap().unwrap();
         assert_eq!(offset, got.len() as u64);
@@ -223,11 +239,11 @@ async fn what_is_stored_comes_whole_and_is_described() {
             let told = incoming.finished().clone();
             (told, drain(incoming).await)
         };
-        let ((told, (pieces, end)), ended) = node.ask(question(A), hear).await;
-        assert_eq!((joined(&pieces) == content, end, ended), (true, Ok(()), Ended::Sent), "{len}");
+        let ((told, (pieces, end)), ended) = node.send_request(object_request(A), hear).await;
+        assert_eq!((joined(&pieces) == content, end, ended), (true, Ok(()), TransferOutcome::Sent), "{len}");
         assert_eq!((told.object, told.size), (entry.object.0, len as u64));
         assert_eq!((told.stored_age, told.confirmed_age), (7000, 7000));
-        let described = understand(&entry.key, &told.description).unwrap();
+        let described = decode(&entry.key, &told.description).unwrap();
         assert_eq!((described.url.as_str(), described.head, described.class), (A, entry.head.clone(), Class::Package));
         assert_eq!(node.telemetry.traffic().bytes_to_peers, len as u64);
     }
@@ -238,7 +254,7 @@ async fn spans_come_in_whole_groups_with_and_without_the_list() {
     let dir = tempfile::tempdir().unwrap();
     let (node, content) = (Node::new(&dir), content(5 * G + 5));
     let entry = node.put(&content);
-    let (list, _) = node.ask(question(A), async |reply| finished(reply).list().clone()).await;
+    let (list, _) = node.send_request(object_request(A), async |reply| finished(reply).list().clone()).await;
     let cases: [(&[Range<usize>], &[usize]); 5] = [
         (std::slice::from_ref(&(0..1)), &[0]),
         (&[G - 1..G + 1, 5 * G..usize::MAX], &[0, 1, 5]),
@@ -247,13 +263,13 @@ async fn spans_come_in_whole_groups_with_and_without_the_list() {
         (std::slice::from_ref(&(6 * G..7 * G)), &[]),
     ];
     for (ranges, groups) in cases {
-        for known in [Known::Nothing, Known::Object(entry.object), Known::List(list.clone())] {
-            let question = Question { known, spans: spans(ranges), ..question(A) };
-            let (pieces, end, ended) = node.receive(question).await;
+        for known in [KnownContent::Nothing, KnownContent::Object(entry.object), KnownContent::List(list.clone())] {
+            let request = ObjectRequest { known, spans: spans(ranges), ..object_request(A) };
+            let (pieces, end, ended) = node.receive(request).await;
             let group =
                 |index: &usize| ((index * G) as u64, content[index * G..((index + 1) * G).min(content.len())].to_vec());
             let wanted: Vec<_> = groups.iter().map(group).collect();
-            assert_eq!((pieces == wanted, end, ended), (true, Ok(()), Ended::Sent), "{ranges:?}");
+            assert_eq!((pieces == wanted, end, ended), (true, Ok(()), TransferOutcome::Sent), "{ranges:?}");
         }
     }
 }
@@ -263,18 +279,18 @@ async fn of_the_head_alone_nothing_follows() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(&dir);
     let entry = node.put(&content(3 * G));
-    let head = Question { want: Want::Head, ..question(A) };
-    let (reply, ended) = node.ask(head, async |reply| reply).await;
-    let Ok(Reply::Head(told)) = reply else { panic!("{reply:?}") };
-    assert_eq!((told.object, told.size, ended), (entry.object.0, entry.size, Ended::Sent));
+    let head = ObjectRequest { want: Want::Head, ..object_request(A) };
+    let (reply, ended) = node.send_request(head, async |reply| reply).await;
+    let Ok(PeerResponse::Head(told)) = reply else { panic!("{reply:?}") };
+    assert_eq!((told.object, told.size, ended), (entry.object.0, entry.size, TransferOutcome::Sent));
     assert_eq!(node.telemetry.traffic().bytes_to_peers, 0);
 
     let origin = Origin::start().await;
-    let (_flight, _server) = node.fly(&origin, Some(5), None).await;
-    let head = Question { want: Want::Head, ..question(origin.url().as_str()) };
-    let (reply, ended) = node.ask(head, async |reply| reply).await;
-    assert!(matches!(reply, Ok(Reply::GrowingHead(Growing { total: Some(5), .. }))), "{reply:?}");
-    assert_eq!(ended, Ended::Sent);
+    let (_flight, _server) = node.start_download(&origin, Some(5), None).await;
+    let head = ObjectRequest { want: Want::Head, ..object_request(origin.url().as_str()) };
+    let (reply, ended) = node.send_request(head, async |reply| reply).await;
+    assert!(matches!(reply, Ok(PeerResponse::GrowingHead(GrowingObject { total: Some(5), .. }))), "{reply:?}");
+    assert_eq!(ended, TransferOutcome::Sent);
     node.fetcher.handles().downloads.suspend_all().await;
 }
 
@@ -283,13 +299,13 @@ async fn what_is_not_here_is_not_fetched() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin) = (Node::new(&dir), Origin::start().await);
     node.put(&content(5));
-    let another = Question { known: Known::Object(ObjectId([9; 32])), ..question(A) };
-    for question in [question(origin.url().as_str()), another] {
-        let (reply, ended) = node.ask(question, async |reply| reply).await;
-        assert!(matches!(reply, Ok(Reply::NotHere)), "{reply:?}");
-        assert_eq!(ended, Ended::NotHere);
+    let another = ObjectRequest { known: KnownContent::Object(ObjectId([9; 32])), ..object_request(A) };
+    for request in [object_request(origin.url().as_str()), another] {
+        let (reply, ended) = node.send_request(request, async |reply| reply).await;
+        assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
+        assert_eq!(ended, TransferOutcome::NotHere);
     }
-    assert!(!origin.was_asked());
+    assert!(!origin.was_requested());
 }
 
 #[tokio::test]
@@ -297,15 +313,15 @@ async fn a_download_is_followed_while_it_comes() {
     for (total, part) in [(Some(2 * G), None), (None, None), (Some(2 * G), Some(G + 7))] {
         let dir = tempfile::tempdir().unwrap();
         let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(2 * G));
-        let (download, mut server) = node.fly(&origin, total, None).await;
+        let (download, mut server) = node.start_download(&origin, total, None).await;
         let spans = part.map_or_else(Vec::new, |end| spans(std::slice::from_ref(&(0..end))));
-        let question = Question { spans, ..question(origin.url().as_str()) };
+        let request = ObjectRequest { spans, ..object_request(origin.url().as_str()) };
         let wanted = part.unwrap_or(2 * G);
         let hear = async |reply| {
             let (mut following, mut got) = (growing(reply), Vec::new());
             let told = following.growing().clone();
             assert_eq!(told.total, total.map(|total| total as u64));
-            assert_eq!(understand(&download.key(), &told.description).unwrap().head, download.plan().head);
+            assert_eq!(decode(&download.key(), &told.description).unwrap().head, download.plan().head);
             // Each step is asked for only after the one before has come: it is not told at the end only.
             for (from, to) in [(0, 5), (5, G), (G, G + 7), (G + 7, 2 * G)] {
                 send(&mut server, &content[from..to], total).await;
@@ -317,13 +333,13 @@ async fn a_download_is_followed_while_it_comes() {
             assert!(got == content[..wanted]);
             following.completed()
         };
-        let (completed, ended) = node.ask(question, hear).await;
-        assert_eq!(ended, Ended::Sent);
+        let (completed, ended) = node.send_request(request, hear).await;
+        assert_eq!(ended, TransferOutcome::Sent);
         download.completed().await;
         let entry = download.entry().unwrap();
         // A request for a part does not wait for the rest.
         assert_eq!(completed, part.is_none().then_some((entry.object, entry.size)), "{total:?}");
-        assert!(!origin.was_asked(), "the download itself is the only request");
+        assert!(!origin.was_requested(), "the download itself is the only request");
         assert_eq!(node.telemetry.traffic().bytes_to_peers, wanted as u64);
     }
 }
@@ -333,16 +349,16 @@ async fn nothing_of_a_wrong_end_is_passed_on() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(3 * G));
     let digest = Digest::new(Algorithm::Sha256, &[7; 32]);
-    let (download, mut server) = node.fly(&origin, Some(content.len()), digest).await;
+    let (download, mut server) = node.start_download(&origin, Some(content.len()), digest).await;
     let hear = async |reply| {
         let (mut following, mut got) = (growing(reply), Vec::new());
         server.write_all(&content).await.unwrap();
-        follow_until(&mut following, &mut got, content.len() - HELD_BACK as usize).await;
+        follow_until(&mut following, &mut got, content.len() - HELD_BACK_BYTES as usize).await;
         (following.next().await, got)
     };
-    let ((end, got), ended) = node.ask(question(origin.url().as_str()), hear).await;
-    assert_eq!(end, Err(Trouble { peer: OTHER, what: What::Broken }));
-    assert_eq!((got == content[..got.len()], ended), (true, Ended::BrokenOff));
+    let ((end, got), ended) = node.send_request(object_request(origin.url().as_str()), hear).await;
+    assert_eq!(end, Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }));
+    assert_eq!((got == content[..got.len()], ended), (true, TransferOutcome::BrokenOff));
     download.completed().await;
     assert!(download.entry().is_none());
 }
@@ -351,7 +367,7 @@ async fn nothing_of_a_wrong_end_is_passed_on() {
 async fn a_download_that_breaks_off_says_so() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin) = (Node::new(&dir), Origin::start().await);
-    let (_flight, mut server) = node.fly(&origin, Some(100), None).await;
+    let (_flight, mut server) = node.start_download(&origin, Some(100), None).await;
     let hear = async |reply| {
         let mut following = growing(reply);
         server.write_all(b"abc").await.unwrap();
@@ -359,8 +375,11 @@ async fn a_download_that_breaks_off_says_so() {
         node.fetcher.handles().downloads.suspend_all().await;
         following.next().await
     };
-    let (end, ended) = node.ask(question(origin.url().as_str()), hear).await;
-    assert_eq!((end, ended), (Err(Trouble { peer: OTHER, what: What::Broken }), Ended::BrokenOff));
+    let (end, ended) = node.send_request(object_request(origin.url().as_str()), hear).await;
+    assert_eq!(
+        (end, ended),
+        (Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }), TransferOutcome::BrokenOff)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -370,23 +389,26 @@ async fn a_download_that_is_about_to_begin_is_waited_for() {
     let expectation = node.fetcher.handles().downloads.announce(Url::parse(A).unwrap().key_hash());
     let (mine, theirs) = duplex(1024);
     // The peer is told again and again that the node is alive: it does not give up.
-    let patience = TransferPatience { first_byte: ALIVE_EVERY * 3, stall: LONG };
-    let wanted = question(A);
+    let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, stall: LONG };
+    let wanted = object_request(A);
     let disappointed = async {
-        tokio::time::sleep(ALIVE_EVERY * 100).await;
+        tokio::time::sleep(KEEP_ALIVE_INTERVAL * 100).await;
         drop(expectation);
     };
-    let (reply, ended, ()) =
-        tokio::join!(transfer::ask(OTHER, mine, &wanted, patience), node.service.serve(PEER, theirs), disappointed);
-    assert!(matches!(reply, Ok(Reply::NotHere)), "{reply:?}");
-    assert_eq!(ended, Ended::NotHere);
+    let (reply, ended, ()) = tokio::join!(
+        transfer::send_request(OTHER, mine, &wanted, timeout),
+        node.service.serve(PEER, theirs),
+        disappointed
+    );
+    assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
+    assert_eq!(ended, TransferOutcome::NotHere);
 }
 
 #[tokio::test]
 async fn there_is_an_end_to_what_is_done_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let all = Limits { transfers: 1, request: LONG, stall: LONG, ..Limits::default() };
-    let to_one = Limits { transfers: 2, transfers_to_one: 1, ..all };
+    let to_one = Limits { transfers: 2, transfers_per_peer: 1, ..all };
     for (limits, busy_for_others) in [(all, true), (to_one, false)] {
         let node = Node::with(&dir, limits);
         node.put(&content(9 * G));
@@ -395,7 +417,13 @@ async fn there_is_an_end_to_what_is_done_at_once() {
         let first = node.service.serve(PEER, theirs);
         let mut first = Box::pin(first);
         assert!(first.as_mut().now_or_never().is_none(), "no question has come");
-        let get = Get { key: question(A).key, known: None, want: Want::Content, list: true, spans: wire::Few::of([]) };
+        let get = GetRequest {
+            key: object_request(A).key,
+            known: None,
+            want: Want::Content,
+            list: true,
+            spans: wire::BoundedVec::of([]),
+        };
         mine.write_all(&get.encode()).await.unwrap();
         let sends = async {
             let mut bytes = [0; 1];
@@ -407,16 +435,18 @@ async fn there_is_an_end_to_what_is_done_at_once() {
         }
         for (peer, busy) in [(PEER, true), (OTHER, busy_for_others)] {
             let (mine, theirs) = duplex(16 * 1024);
-            let wanted = Question { want: Want::Head, ..question(A) };
-            let (reply, ended) =
-                tokio::join!(transfer::ask(OTHER, mine, &wanted, patient()), node.service.serve(peer, theirs));
-            assert_eq!(matches!(reply, Ok(Reply::Busy)), busy, "{reply:?}");
-            assert_eq!(ended, if busy { Ended::Busy } else { Ended::Sent });
+            let wanted = ObjectRequest { want: Want::Head, ..object_request(A) };
+            let (reply, ended) = tokio::join!(
+                transfer::send_request(OTHER, mine, &wanted, long_timeouts()),
+                node.service.serve(peer, theirs)
+            );
+            assert_eq!(matches!(reply, Ok(PeerResponse::Busy)), busy, "{reply:?}");
+            assert_eq!(ended, if busy { TransferOutcome::Busy } else { TransferOutcome::Sent });
         }
         // A client that leaves makes room, however it leaves.
         drop(first);
-        let (_, end, ended) = node.receive(question(A)).await;
-        assert_eq!((end, ended), (Ok(()), Ended::Sent));
+        let (_, end, ended) = node.receive(object_request(A)).await;
+        assert_eq!((end, ended), (Ok(()), TransferOutcome::Sent));
         node.store.close();
     }
 }
@@ -426,21 +456,27 @@ async fn nobody_is_waited_for_without_end() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::with(&dir, Limits::default());
     node.put(&content(9 * G));
-    let get = Get { key: question(A).key, known: None, want: Want::Content, list: true, spans: wire::Few::of([]) };
+    let get = GetRequest {
+        key: object_request(A).key,
+        known: None,
+        want: Want::Content,
+        list: true,
+        spans: wire::BoundedVec::of([]),
+    };
     let request = get.encode();
     let (silent, theirs) = duplex(1024);
-    assert_eq!(node.service.serve(PEER, theirs).await, Ended::BadRequest);
+    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::BadRequest);
     drop(silent);
     let (mut half, theirs) = duplex(1024);
     half.write_all(&request[..request.len() - 1]).await.unwrap();
-    assert_eq!(node.service.serve(PEER, theirs).await, Ended::BadRequest);
+    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::BadRequest);
     let (mut does_not_read, theirs) = duplex(1024);
     does_not_read.write_all(&request).await.unwrap();
-    assert_eq!(node.service.serve(PEER, theirs).await, Ended::Left);
+    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::Left);
     let (mut leaves, theirs) = duplex(1024);
     leaves.write_all(&request).await.unwrap();
     drop(leaves);
-    assert_eq!(node.service.serve(PEER, theirs).await, Ended::Left);
+    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::Left);
 }
 
 #[tokio::test]
@@ -455,20 +491,20 @@ async fn what_is_no_question_is_not_answered() {
         let (mut mine, theirs) = duplex(16 * 1024);
         mine.write_all(garbage).await.unwrap();
         // The stream stays open: it is not its end that ends it.
-        assert_eq!(node.service.serve(PEER, theirs).await, Ended::BadRequest, "{:?}", &garbage[..3]);
-        let mut answer = Vec::new();
-        mine.read_to_end(&mut answer).await.unwrap();
-        assert!(answer.is_empty());
+        assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::BadRequest, "{:?}", &garbage[..3]);
+        let mut response = Vec::new();
+        mine.read_to_end(&mut response).await.unwrap();
+        assert!(response.is_empty());
     }
     let (mut mine, theirs) = duplex(1024);
     mine.write_all(&[99, 1, 0]).await.unwrap();
-    assert_eq!(node.service.serve(PEER, theirs).await, Ended::NotHere, "a question of a later version");
+    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::NotHere, "a question of a later version");
 }
 
 /// Changes a byte of the only stored object of this length, as a failing disk would.
-fn flip(folder: &Path, length: u64, at: u64) -> u32 {
+fn flip(dir: &Path, length: u64, at: u64) -> u32 {
     let mut flipped = 0;
-    for entry in folder.read_dir().unwrap() {
+    for entry in dir.read_dir().unwrap() {
         let path = entry.unwrap().path();
         let meta = path.symlink_metadata().unwrap();
         if meta.is_dir() {
@@ -496,7 +532,13 @@ async fn damage_ends_the_stream_before_a_wrong_byte() {
     assert_eq!(flip(dir.path(), content.len() as u64, (damaged * G) as u64), 1);
     let node = Node::new(&dir);
     let (mut mine, theirs) = duplex(16 * 1024);
-    let get = Get { key: question(A).key, known: None, want: Want::Content, list: false, spans: wire::Few::of([]) };
+    let get = GetRequest {
+        key: object_request(A).key,
+        known: None,
+        want: Want::Content,
+        list: false,
+        spans: wire::BoundedVec::of([]),
+    };
     let read = async {
         mine.write_all(&get.encode()).await.unwrap();
         let mut bytes = Vec::new();
@@ -504,13 +546,13 @@ async fn damage_ends_the_stream_before_a_wrong_byte() {
         bytes
     };
     let (bytes, ended) = tokio::join!(read, node.service.serve(PEER, theirs));
-    assert_eq!(ended, Ended::BrokenOff);
+    assert_eq!(ended, TransferOutcome::BrokenOff);
     let header = wire::header(&bytes).unwrap().unwrap();
     let sent = &bytes[header.head + header.body..];
     assert!(sent.len() >= G && sent.len() <= damaged * G, "{}", sent.len());
     assert!(content.starts_with(sent));
-    let (reply, _) = node.ask(question(A), async |reply| reply).await;
-    assert!(matches!(reply, Ok(Reply::NotHere)), "what is damaged is gone: {reply:?}");
+    let (reply, _) = node.send_request(object_request(A), async |reply| reply).await;
+    assert!(matches!(reply, Ok(PeerResponse::NotHere)), "what is damaged is gone: {reply:?}");
 }
 
 proptest! {
@@ -528,7 +570,7 @@ proptest! {
                 mine.write_all(&sent).await.unwrap();
                 mine.shutdown().await.unwrap();
                 let ended = node.service.serve(PEER, theirs).await;
-                assert!(matches!(ended, Ended::BadRequest | Ended::NotHere), "{ended:?}");
+                assert!(matches!(ended, TransferOutcome::BadRequest | TransferOutcome::NotHere), "{ended:?}");
             }
         });
     }
@@ -540,7 +582,7 @@ async fn what_only_passes_through_lands_though_nobody_reads_it() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin) = (Node::new(&dir), Origin::start().await);
     let bytes = content(1_000);
-    let (download, mut server) = node.depart(&origin, Some(bytes.len()), None, false).await;
+    let (download, mut server) = node.begin_download(&origin, Some(bytes.len()), None, false).await;
     server.write_all(&bytes).await.unwrap();
     // Less than a lonely download waits for a reader.
     timeout(Duration::from_secs(20), download.completed()).await.expect("it lands");

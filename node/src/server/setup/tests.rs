@@ -63,8 +63,8 @@ impl Machine {
 
     /// Everything below the folder: names, permissions, contents.
     fn all(&self) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
-        fn add(folder: &Path, all: &mut BTreeMap<PathBuf, (u32, Vec<u8>)>) {
-            for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        fn add(dir: &Path, all: &mut BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+            for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
                 let kind = fs::symlink_metadata(&path).unwrap();
                 let text = if kind.is_file() { fs::read(&path).unwrap() } else { Vec::new() };
                 all.insert(path.clone(), (kind.permissions().mode(), text));
@@ -102,9 +102,9 @@ impl Machine {
         let mut running = sh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         running.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
         let ended = running.wait_with_output().unwrap();
-        let said = [ended.stdout, ended.stderr].concat();
-        let said = String::from_utf8_lossy(&said).replace(self.0.path().to_str().unwrap(), "");
-        (ended.status.code().unwrap(), said)
+        let output = [ended.stdout, ended.stderr].concat();
+        let output = String::from_utf8_lossy(&output).replace(self.0.path().to_str().unwrap(), "");
+        (ended.status.code().unwrap(), output)
     }
 
     fn sh(&self, flags: &str) -> (i32, String) {
@@ -165,11 +165,11 @@ fn odd_machine() -> Machine {
 /// Files that are not ours, of which none may change.
 fn others(machine: &Machine) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
     let is_ours = |text: &[u8]| String::from_utf8_lossy(text).contains("Written by imirror");
-    let folder = machine.path("usr/local/lib/imirror");
+    let dir = machine.path("usr/local/lib/imirror");
     machine
         .all()
         .into_iter()
-        .filter(|(path, (_, text))| !path.starts_with(&folder) && !text.is_empty() && !is_ours(text))
+        .filter(|(path, (_, text))| !path.starts_with(&dir) && !text.is_empty() && !is_ours(text))
         .collect()
 }
 
@@ -181,21 +181,21 @@ fn no_file_but_ours_changes_and_all_of_ours_go_in_every_shell() {
         let machine = odd_machine();
         let (before, theirs) = (machine.all(), others(&machine));
         let set_up = format!("--node {node}");
-        let (code, said) = machine.run(shell, &format!("{set_up} --dry-run"));
+        let (code, output) = machine.run(shell, &format!("{set_up} --dry-run"));
         assert!(
-            code == 0 && said.contains("\n+++ /etc/apt/apt.conf.d/imirror.conf") && machine.all() == before,
-            "{shell:?}: {said}"
+            code == 0 && output.contains("\n+++ /etc/apt/apt.conf.d/imirror.conf") && machine.all() == before,
+            "{shell:?}: {output}"
         );
-        let (code, said) = machine.run(shell, &set_up);
+        let (code, output) = machine.run(shell, &set_up);
         assert!(
-            code == 0 && said.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"),
-            "{shell:?}: {said}"
+            code == 0 && output.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"),
+            "{shell:?}: {output}"
         );
         assert_eq!(others(&machine), theirs, "{shell:?}");
         assert_eq!(machine.read("usr/local/lib/imirror/nodes"), format!("{node}\n"));
         let after = machine.all();
-        let (code, said) = machine.run(shell, &set_up);
-        assert!(code == 0 && said.contains("already set up") && machine.all() == after, "{shell:?}: {said}");
+        let (code, output) = machine.run(shell, &set_up);
+        assert!(code == 0 && output.contains("already set up") && machine.all() == after, "{shell:?}: {output}");
         let texts: Vec<_> = after.into_values().collect();
         assert_eq!(*expected.get_or_insert_with(|| texts.clone()), texts, "{shell:?}");
         // The copy on the client needs no node, and nothing else.
@@ -224,8 +224,8 @@ fn a_set_up_by_an_earlier_version_is_taken_back_to_the_byte() {
         machine.put_back(&edited);
     }
     // One package manager is set up anew.
-    let (code, said) = machine.sh(&format!("--node {node} --family apt"));
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = machine.sh(&format!("--node {node} --family apt"));
+    assert_eq!(code, 0, "{output}");
     for file in ["etc/apt/sources.list", "etc/apt/apt.conf.d/00proxy", "etc/apt/apt.conf.d/30imirror"] {
         assert_eq!(machine.all()[&machine.path(file)], before[&machine.path(file)], "{file}");
     }
@@ -241,10 +241,10 @@ fn an_error_in_the_middle_puts_everything_back() {
     let mv = "#!/bin/sh\ncase $* in *usr/local/sbin/imirror-setup) echo 'mv: busy' >&2; exit 1 ;; esac\nexec /bin/mv \"$@\"\n";
     machine.put_program("mv", mv);
     let before = machine.all();
-    let (code, said) = machine.with_its_programs(&format!("--node {}", node()));
+    let (code, output) = machine.with_its_programs(&format!("--node {}", node()));
     assert!(
-        code == 1 && said.contains("nothing was changed: cannot change /usr/local/sbin/imirror-setup: mv: busy"),
-        "{said}"
+        code == 1 && output.contains("nothing was changed: cannot change /usr/local/sbin/imirror-setup: mv: busy"),
+        "{output}"
     );
     assert_eq!(machine.all(), before);
 }
@@ -269,8 +269,8 @@ fn ctrl_c_after_any_step_leaves_all_or_nothing() {
     for steps in 0.. {
         assert_eq!(machine.sh("--undo").0, 0);
         fs::write(counter.path(), format!("{steps}\n")).unwrap();
-        let (code, said) = machine.with_its_programs(&format!("--node {node}"));
-        assert!(machine.all() == if code == 0 { &after } else { &before }.clone(), "after {steps} steps: {said}");
+        let (code, output) = machine.with_its_programs(&format!("--node {node}"));
+        assert!(machine.all() == if code == 0 { &after } else { &before }.clone(), "after {steps} steps: {output}");
         if code == 0 {
             assert!(steps > 10, "the signals come");
             break;
@@ -282,8 +282,8 @@ fn ctrl_c_after_any_step_leaves_all_or_nothing() {
 #[test]
 fn two_runs_at_once_wait_for_each_other() {
     let machine = Machine::with(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
-    let (node, folder) = (node(), tempfile::tempdir().unwrap());
-    let (first, second) = (folder.path().join("first"), folder.path().join("second"));
+    let (node, dir) = (node(), tempfile::tempdir().unwrap());
+    let (first, second) = (dir.path().join("first"), dir.path().join("second"));
     let holds = format!(
         "#!/bin/sh\n: >{}; until [ -e {} ]; do :; done; exec /bin/sort \"$@\"\n",
         first.display(),
@@ -329,23 +329,23 @@ fn what_sudo_permits_by_its_path_stays_permitted() {
     ];
     for (rule, is_set_up) in rules {
         machine.write("etc/sudoers.d/joe", rule.as_bytes());
-        let (code, said) = machine.sh(&set_up);
-        assert_eq!((code, ours.exists()), (0, is_set_up), "{rule}: {said}");
+        let (code, output) = machine.sh(&set_up);
+        assert_eq!((code, ours.exists()), (0, is_set_up), "{rule}: {output}");
         let why =
             "Not cached: pacman: a sudo rule names /bin/pacman and would block the imirror wrapper. Add /usr/local/";
-        assert_eq!(said.contains(why), !is_set_up, "{rule}: {said}");
+        assert_eq!(output.contains(why), !is_set_up, "{rule}: {output}");
     }
     // Our program is written even if sudo finds the package manager itself first: it serves everybody else.
     machine.write("etc/sudoers", b"Defaults secure_path=/bin:/usr/local/bin\njoe ALL=/usr/bin/pacman\n");
-    let (code, said) = machine.sh(&set_up);
-    assert!(code == 0 && ours.exists() && said.contains("pacman when run by sudo: /bin comes before"), "{said}");
+    let (code, output) = machine.sh(&set_up);
+    assert!(code == 0 && ours.exists() && output.contains("pacman when run by sudo: /bin comes before"), "{output}");
     // An open shell would go on looking for ours.
-    let (code, said) = machine.sh("--undo");
+    let (code, output) = machine.sh("--undo");
     assert!(
         code == 0
             && !ours.exists()
-            && said.contains("/usr/local/bin/pacman does not exist, run: hash -r\nSetup removed"),
-        "{said}"
+            && output.contains("/usr/local/bin/pacman does not exist, run: hash -r\nSetup removed"),
+        "{output}"
     );
 }
 
@@ -356,13 +356,16 @@ fn a_system_that_changes_by_transactions_is_left_whole() {
     machine.put_program("mkdir", mkdir);
     machine.put_program("transactional-update", "");
     let before = machine.all();
-    let (code, said) = machine.with_its_programs(&format!("--node {}", node()));
-    assert!(code == 1 && said.contains("Read-only file system; run this in `transactional-update shell`"), "{said}");
+    let (code, output) = machine.with_its_programs(&format!("--node {}", node()));
+    assert!(
+        code == 1 && output.contains("Read-only file system; run this in `transactional-update shell`"),
+        "{output}"
+    );
     assert_eq!(machine.all(), before);
     // In the shell the folder for our programs is another than later.
     machine.write("etc/fstab", b"UUID=1 /usr/local btrfs subvol=/@/usr/local 0 0\n");
-    let (code, said) = machine.run(&["env", "TRANSACTIONAL_UPDATE=true", "sh"], &format!("--node {}", node()));
-    assert!(code == 1 && said.contains("run `mount /usr/local` first"), "{said}");
+    let (code, output) = machine.run(&["env", "TRANSACTIONAL_UPDATE=true", "sh"], &format!("--node {}", node()));
+    assert!(code == 1 && output.contains("run `mount /usr/local` first"), "{output}");
 }
 
 #[test]
@@ -397,19 +400,19 @@ fn wrong_usage_is_told() {
         ("--node lab1 --root /nowhere", "no such directory"),
         ("--nod lab1", "Unknown option: --nod"),
     ] {
-        let (code, said) = machine.sh(flags);
-        assert!(code == 2 && said.contains(why), "{flags}: {said}");
+        let (code, output) = machine.sh(flags);
+        assert!(code == 2 && output.contains(why), "{flags}: {output}");
     }
-    let (code, said) = machine.sh("--node lab1 --family pacman");
-    assert!(code == 1 && said.contains("pacman is not installed: /etc/pacman.conf does not exist"), "{said}");
+    let (code, output) = machine.sh("--node lab1 --family pacman");
+    assert!(code == 1 && output.contains("pacman is not installed: /etc/pacman.conf does not exist"), "{output}");
     assert!(machine.sh("--help").1.contains("--undo"));
 }
 
 #[test]
 fn a_node_names_nodes_and_nothing_else() {
     let served = |path: &str, node: &str| {
-        let answer = answer(path, || vec!["192.0.2.7:3142".into(), node.into()])?;
-        Some((answer.status().as_u16(), String::from_utf8(answer.body().to_vec()).unwrap()))
+        let response = respond(path, || vec!["192.0.2.7:3142".into(), node.into()])?;
+        Some((response.status().as_u16(), String::from_utf8(response.body().to_vec()).unwrap()))
     };
     assert_eq!(served("/-/setup.sh?x", "lab1:3142").unwrap(), (200, script().into()));
     assert_eq!(
@@ -431,7 +434,7 @@ fn what_to_write_by_hand_names_the_node_and_the_file() {
         "/etc/apk/repositories",
     ];
     for (client, file) in clients().zip(files) {
-        let lines = by_hand(client, "lab1:3142");
+        let lines = manual_setup(client, "lab1:3142");
         assert!(lines.contains(file) && lines.contains("http://lab1:3142") && !lines.contains('{'), "{lines}");
         assert!(lines.ends_with("# curl -fsS --connect-timeout 5 http://lab1:3142/-/setup | sudo sh\n"), "{lines}");
     }
@@ -456,8 +459,8 @@ fn urls_that_only_their_own_server_may_see() {
     for program in shells.into_iter().chain([vec!["perl", "-e", perl]]) {
         let top = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let ran = Command::new(program[0]).args(&program[1..]).current_dir(top).output().unwrap();
-        let said = [ran.stdout, ran.stderr].concat();
-        assert!(said.is_empty(), "{}: {}", program[0], String::from_utf8_lossy(&said));
+        let output = [ran.stdout, ran.stderr].concat();
+        assert!(output.is_empty(), "{}: {}", program[0], String::from_utf8_lossy(&output));
     }
 }
 
@@ -472,20 +475,20 @@ fn what_answers_everything_is_no_node() {
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\nConnection: close\r\n\r\nwelcome");
         }
     });
-    let (node, folder) = (node(), tempfile::tempdir().unwrap());
-    fs::write(folder.path().join("nodes"), format!("{address}\n{node}\n")).unwrap();
+    let (node, dir) = (node(), tempfile::tempdir().unwrap());
+    fs::write(dir.path().join("nodes"), format!("{address}\n{node}\n")).unwrap();
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/server/setup/client.sh");
     for shell in SHELLS {
         let lines = ". \"$0\"; HERE=$1; find_node; echo \"$node\"";
-        let ran = Command::new(shell[0]).args(&shell[1..]).args(["-c", lines]).args([&program, folder.path()]).output();
+        let ran = Command::new(shell[0]).args(&shell[1..]).args(["-c", lines]).args([&program, dir.path()]).output();
         assert_eq!(String::from_utf8_lossy(&ran.unwrap().stdout).trim(), node, "{shell:?}");
     }
 }
 
 #[test]
 fn programs_in_python_pass_their_own_tests() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/server/setup/tools");
-    let ran = Command::new("python3").args(["-B", "test_tools.py"]).current_dir(folder).output().unwrap();
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src/server/setup/tools");
+    let ran = Command::new("python3").args(["-B", "test_tools.py"]).current_dir(dir).output().unwrap();
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
 }
 
@@ -570,15 +573,15 @@ fn edits_of_the_first_version_are_taken_back() {
 fn somebody_elses_file_in_the_place_of_ours_stays() {
     let machine = Machine::with(&[("etc/apt/apt.conf.d/imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
     let before = machine.all();
-    let (code, said) = machine.sh(&format!("--node {}", node()));
-    assert!(code == 1 && said.contains("/etc/apt/apt.conf.d/imirror.conf because somebody else's file"), "{said}");
+    let (code, output) = machine.sh(&format!("--node {}", node()));
+    assert!(code == 1 && output.contains("/etc/apt/apt.conf.d/imirror.conf because somebody else's file"), "{output}");
     assert_eq!(machine.all(), before);
 }
 
 /// As they lie there. `tests/run` installs these tools.
 #[test]
 fn programs_on_clients_pass_their_linters() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let head = PROGRAMS[0].1;
     let all = PROGRAMS.iter().chain(clients().flat_map(|client| client.programs));
     let mut files: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
@@ -589,7 +592,7 @@ fn programs_on_clients_pass_their_linters() {
             first if first.starts_with("#!") => ("sh", text.to_owned()),
             _ => ("sh", format!("#!/bin/sh\n{head}{text}")),
         };
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         fs::write(&path, text).unwrap();
         files.entry(linter).or_default().push(path);
     }
@@ -598,7 +601,7 @@ fn programs_on_clients_pass_their_linters() {
     let linters = [("sh", "shellcheck -e SC2034 \"$@\""), ("perl", "perlcritic --quiet \"$@\""), ("python", python)];
     for (linter, line) in linters {
         let ran = Command::new("sh").args(["-c", line, "sh"]).args(&files[linter]).output().unwrap();
-        let said = [ran.stdout, ran.stderr].concat();
-        assert!(ran.status.success(), "{linter}: {}", String::from_utf8_lossy(&said));
+        let output = [ran.stdout, ran.stderr].concat();
+        assert!(ran.status.success(), "{linter}: {}", String::from_utf8_lossy(&output));
     }
 }

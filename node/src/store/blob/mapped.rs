@@ -16,31 +16,31 @@ use crate::os::mapping::Mapping;
 
 /// After this interval, the file's state is checked again before serving, because the file may have been truncated or
 /// dropped from the page cache.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(1);
+pub(super) const RESTAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long verified bytes can be reread from disk without being hashed again. Only the hash detects that a disk
 /// returns wrong data, but hashing costs three times as much as sending.
-pub(super) const TRUST: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// For files larger than this, every request checks that its range is in the page cache.
 pub(super) const SMALL: u64 = 64 * 1024;
 
 #[derive(Debug)]
-pub(super) struct Mapped {
+pub(super) struct MappedFile {
     pub(super) mapping: Arc<Mapping>,
-    pub(super) stamp: Stamp,
+    pub(super) stamp: FileStamp,
     /// The chaining value of each group.
     pub(super) values: Vec<ChainingValue>,
-    pub(super) read: Mutex<Read>,
+    pub(super) read: Mutex<VerifiedRanges>,
     /// Whether the whole file has been verified, either while it was written or while it was read.
     pub(super) all_checked: AtomicBool,
-    pub(super) looked_at: AtomicU64,
+    pub(super) checked_at: AtomicU64,
     pub(super) damaged: AtomicBool,
 }
 
 /// The ranges of the file that were read and checked.
 #[derive(Debug, Default)]
-pub(super) struct Read {
+pub(super) struct VerifiedRanges {
     ranges: Ranges,
     /// When the first of these ranges was verified.
     since: Timestamp,
@@ -48,27 +48,27 @@ pub(super) struct Read {
 
 /// The size and modification time of a file, used to detect changes after verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct FileStamp {
     pub(super) size: u64,
     modified: (i64, i64),
 }
 
-impl Stamp {
+impl FileStamp {
     pub(super) fn of(file: &File) -> std::io::Result<Self> {
         let meta = file.metadata()?;
         Ok(Self { size: meta.size(), modified: (meta.mtime(), meta.mtime_nsec()) })
     }
 }
 
-impl Mapped {
-    pub(super) fn new(mapping: Arc<Mapping>, stamp: Stamp, values: Vec<ChainingValue>) -> Self {
+impl MappedFile {
+    pub(super) fn new(mapping: Arc<Mapping>, stamp: FileStamp, values: Vec<ChainingValue>) -> Self {
         Self {
             mapping,
             stamp,
             values,
             read: Mutex::default(),
             all_checked: AtomicBool::new(false),
-            looked_at: AtomicU64::new(0),
+            checked_at: AtomicU64::new(0),
             damaged: AtomicBool::new(false),
         }
     }
@@ -79,15 +79,15 @@ impl Mapped {
         if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.has_checked(range) {
             return None;
         }
-        let looked_at = Timestamp(self.looked_at.load(Ordering::Relaxed));
-        let recent = now.since(looked_at) < LOOK_AGAIN;
+        let checked_at = Timestamp(self.checked_at.load(Ordering::Relaxed));
+        let recent = now.since(checked_at) < RESTAT_INTERVAL;
         if recent && self.len() <= SMALL {
-            return Some(looked_at);
+            return Some(checked_at);
         }
-        let same = recent || Stamp::of(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        let same = recent || FileStamp::of(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
         let ready = same && self.mapping.is_resident(range.clone());
         if ready {
-            self.looked_at.store(now.0, Ordering::Relaxed);
+            self.checked_at.store(now.0, Ordering::Relaxed);
         }
         ready.then_some(now)
     }
@@ -100,7 +100,7 @@ impl Mapped {
         self.all_checked.load(Ordering::Acquire) || self.read().ranges.missing(range.clone()).is_none()
     }
 
-    pub(super) fn read(&self) -> MutexGuard<'_, Read> {
+    pub(super) fn read(&self) -> MutexGuard<'_, VerifiedRanges> {
         self.read.lock()
     }
 
@@ -118,16 +118,16 @@ impl Mapped {
     /// Reloads `range` into the page cache if it was recently read from the unmodified file and verified. Returns
     /// whether the range was reloaded. Blocks.
     pub(super) fn read_again(&self, range: &Range<u64>, now: Timestamp) -> bool {
-        if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.was_checked_lately(range, now) {
+        if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.was_checked_recently(range, now) {
             return false;
         }
-        let same = Stamp::of(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
-        same && self.mapping.read_in(range.clone()).is_ok()
+        let same = FileStamp::of(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        same && self.mapping.load_into_page_cache(range.clone()).is_ok()
     }
 
-    pub(super) fn was_checked_lately(&self, range: &Range<u64>, now: Timestamp) -> bool {
+    pub(super) fn was_checked_recently(&self, range: &Range<u64>, now: Timestamp) -> bool {
         let mut read = self.read();
-        if now.since(read.since) >= TRUST && read.ranges.bytes() > 0 {
+        if now.since(read.since) >= VERIFIED_TTL && read.ranges.bytes() > 0 {
             read.ranges = Ranges::default();
             self.all_checked.store(false, Ordering::Release);
         }

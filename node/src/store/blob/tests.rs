@@ -1,9 +1,9 @@
 use super::*;
-use crate::os::disk::tests::folder_on_disk;
+use crate::os::disk::tests::dir_on_disk;
 use crate::os::mapping::Mapping;
 use crate::store::Store;
 use crate::store::tests::{flip, put, store_in};
-use mapped::TRUST;
+use mapped::VERIFIED_TTL;
 use std::fs::File;
 use values::read_values;
 
@@ -48,7 +48,7 @@ async fn bytes_are_ready_only_after_they_were_checked() {
         blob.ready(GROUP - 1..GROUP, blob.clock.now()).is_none()
             && blob.ready(GROUP..2 * GROUP + 1, blob.clock.now()).is_none()
     );
-    clock.advance(LOOK_AGAIN);
+    clock.advance(RESTAT_INTERVAL);
     assert!(blob.ready(GROUP..2 * GROUP, blob.clock.now()).is_some(), "the file is looked at again, and is the same");
     assert!(blob.ready(0..GROUP, blob.clock.now()).is_none());
 }
@@ -88,7 +88,7 @@ fn forget(store: &Store, entry: &Entry) {
 
 #[tokio::test]
 async fn reread_from_disk_is_verified_again_after_a_day() {
-    let dir = folder_on_disk();
+    let dir = dir_on_disk();
     let (store, clock) = store_in(&dir);
     let content = content(3 * G);
     let (entry, blob) = stored(&store, &content).await;
@@ -103,7 +103,7 @@ async fn reread_from_disk_is_verified_again_after_a_day() {
     blob.check(GROUP..2 * GROUP).unwrap();
     assert_eq!(blob.ready(GROUP..2 * GROUP, blob.clock.now()).unwrap(), content[G..2 * G]);
 
-    clock.advance(TRUST);
+    clock.advance(VERIFIED_TTL);
     forget(&store, &entry);
     assert!(blob.check(0..10).is_err());
     assert!(blob.ready(GROUP..2 * GROUP, blob.clock.now()).is_none(), "it is known to be damaged");
@@ -111,7 +111,7 @@ async fn reread_from_disk_is_verified_again_after_a_day() {
 
 #[tokio::test]
 async fn new_object_is_verified_on_first_read_from_disk() {
-    let dir = folder_on_disk();
+    let dir = dir_on_disk();
     let (store, _) = store_in(&dir);
     let entry = put(&store, URL, &content(3 * G)).await;
     let path = store.files().object(&entry.object);
@@ -134,7 +134,7 @@ async fn file_modified_while_open_is_not_served() {
     blob.check_all().unwrap();
     let file = File::options().write(true).open(store.files().object(&entry.object)).unwrap();
     file.set_len(2 * GROUP).unwrap();
-    clock.advance(LOOK_AGAIN);
+    clock.advance(RESTAT_INTERVAL);
     assert!(blob.ready(0..10, blob.clock.now()).is_none() && blob.check(0..10).is_err(), "also of what is still there");
     assert!(Blob::open(store.files(), &entry, store.clock()).is_err());
 }
@@ -159,9 +159,9 @@ async fn damaged_group_list_is_rebuilt_only_from_intact_content() {
     let list = store.files().values(&entry.object);
     let right = std::fs::read(&list).unwrap();
     assert_eq!(right.len(), 3 * 32);
-    let mut bent = right.clone();
-    bent[40] ^= 1;
-    for wrong in [&right[..0], &right[..64], &right[..95], &bent] {
+    let mut tampered = right.clone();
+    tampered[40] ^= 1;
+    for wrong in [&right[..0], &right[..64], &right[..95], &tampered] {
         std::fs::write(&list, wrong).unwrap();
         Blob::open(store.files(), &entry, store.clock()).unwrap().check_all().unwrap();
         assert_eq!(std::fs::read(&list).unwrap(), right);

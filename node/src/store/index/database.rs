@@ -28,18 +28,18 @@ const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// An open database. The wrapper catches the panic that redb can raise when it closes a damaged file.
 #[derive(Debug)]
-pub(super) struct Open(Option<Database>);
+pub(super) struct OpenDatabase(Option<Database>);
 
-impl Open {
+impl OpenDatabase {
     fn database(&self) -> Result<&Database, redb::Error> {
         self.0.as_ref().ok_or(redb::Error::DatabaseClosed)
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenDatabase {
     fn drop(&mut self) {
         let database = self.0.take();
-        let _ = caught(|| {
+        let _ = catch_panic(|| {
             drop(database);
             Ok(())
         });
@@ -56,8 +56,8 @@ impl Index {
     ) -> Result<T, Fault> {
         let not_open = || Fault::new(Cause::Disk { detail: "the index is not open".into() });
         let db = self.db().clone().ok_or_else(not_open)?;
-        let error = match caught(|| work(db.database()?)) {
-            Err(error) if is_damage(&error) => error,
+        let error = match catch_panic(|| work(db.database()?)) {
+            Err(error) if is_corruption(&error) => error,
             done => return done.map_err(fault),
         };
         {
@@ -65,11 +65,11 @@ impl Index {
             self.replace(db, &error);
         }
         let db = self.db().clone().ok_or_else(not_open)?;
-        caught(|| work(db.database()?)).map_err(fault)
+        catch_panic(|| work(db.database()?)).map_err(fault)
     }
 
     /// Replaces a damaged file with an empty one, unless another thread has already done so.
-    pub(super) fn replace(&self, damaged: Arc<Open>, why: &redb::Error) {
+    pub(super) fn replace(&self, damaged: Arc<OpenDatabase>, why: &redb::Error) {
         let mut db = self.db();
         if db.take_if(|db| Arc::ptr_eq(db, &damaged)).is_some() {
             set_aside(&self.path, why);
@@ -79,7 +79,7 @@ impl Index {
     }
 
     /// Reopens the index after the cache directory has been replaced.
-    pub(in crate::store) fn move_in(&self) {
+    pub(in crate::store) fn reopen_in_new_dir(&self) {
         let _nobody_writes = self.committing();
         let mut db = self.db();
         *db = None;
@@ -89,7 +89,7 @@ impl Index {
     }
 
     /// Reopens the database after a failed write. If it is being read, reopening is deferred until the next failure.
-    pub(super) fn open_anew(&self) {
+    pub(super) fn reopen_after_failure(&self) {
         let mut db = self.db();
         // The old handle must release its file lock first.
         match db.take().map(Arc::try_unwrap) {
@@ -100,8 +100,8 @@ impl Index {
         self.open_again(&mut db);
     }
 
-    pub(super) fn open_again(&self, db: &mut Option<Arc<Open>>) {
-        match open_or_replace(&self.path, is_damage) {
+    pub(super) fn open_again(&self, db: &mut Option<Arc<OpenDatabase>>) {
+        match open_or_replace(&self.path, is_corruption) {
             Ok(((opened, objects, bytes), is_lost)) => {
                 self.losses.fetch_add(u64::from(is_lost), Ordering::Relaxed);
                 *db = Some(opened);
@@ -112,7 +112,7 @@ impl Index {
         }
     }
 
-    pub(super) fn db(&self) -> MutexGuard<'_, Option<Arc<Open>>> {
+    pub(super) fn db(&self) -> MutexGuard<'_, Option<Arc<OpenDatabase>>> {
         self.db.lock()
     }
 }
@@ -125,7 +125,7 @@ pub(super) fn fault(error: redb::Error) -> Fault {
 }
 
 /// Returns whether the error indicates a damaged file. A full disk or an earlier failure does not imply damage.
-pub(super) fn is_damage(error: &redb::Error) -> bool {
+pub(super) fn is_corruption(error: &redb::Error) -> bool {
     match error {
         redb::Error::Io(error) => {
             matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
@@ -137,7 +137,7 @@ pub(super) fn is_damage(error: &redb::Error) -> bool {
 }
 
 /// Runs `work` and converts a panic, which redb raises on an invalid page, into an error.
-pub(super) fn caught<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, redb::Error> {
+pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, redb::Error> {
     let done = catch_unwind(AssertUnwindSafe(work));
     done.unwrap_or_else(|_| Err(redb::Error::Corrupted("a database page is invalid".into())))
 }
@@ -160,7 +160,7 @@ pub(super) fn set_aside(path: &Path, why: &redb::Error) {
 pub(super) fn open_or_replace(
     path: &Path,
     is_of_no_use: impl Fn(&redb::Error) -> bool,
-) -> Result<(Opened, bool), redb::Error> {
+) -> Result<(DatabaseWithTotals, bool), redb::Error> {
     match open_database(path) {
         Err(error) if is_of_no_use(&error) => {
             set_aside(path, &error);
@@ -171,10 +171,10 @@ pub(super) fn open_or_replace(
 }
 
 /// The database, its number of objects, and their total size in bytes.
-type Opened = (Arc<Open>, u64, u64);
+type DatabaseWithTotals = (Arc<OpenDatabase>, u64, u64);
 
-fn open_database(path: &Path) -> Result<Opened, redb::Error> {
-    caught(|| {
+fn open_database(path: &Path) -> Result<DatabaseWithTotals, redb::Error> {
+    catch_panic(|| {
         let db = Database::builder().set_cache_size(CACHE_BYTES).create(path)?;
         // Do not write to an existing database, so that it can be opened on a full disk.
         let (objects, bytes) = match totals(&db.begin_read()?) {
@@ -189,7 +189,7 @@ fn open_database(path: &Path) -> Result<Opened, redb::Error> {
             }
             Err(error) => return Err(error),
         };
-        Ok((Arc::new(Open(Some(db))), objects, bytes))
+        Ok((Arc::new(OpenDatabase(Some(db))), objects, bytes))
     })
 }
 

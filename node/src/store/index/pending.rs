@@ -10,44 +10,44 @@ use crate::content::KeyHash;
 
 /// The set of unwritten changes. Lookups and totals take constant time, because every download queries them.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct PendingChanges {
     /// `None` for a key that is being removed.
     changes: HashMap<KeyHash, Option<Arc<Entry>>>,
     /// The objects that pending entries refer to.
-    objects: HashMap<ObjectId, Waiting>,
+    objects: HashMap<ObjectId, PendingObject>,
     /// Total size of the objects that are not in the on-disk index.
     new_bytes: u64,
 }
 
 #[derive(Debug)]
-struct Waiting {
-    names: usize,
+struct PendingObject {
+    references: usize,
     size: u64,
     /// Whether the on-disk index already has this object under any key.
     is_on_disk: bool,
 }
 
-impl Pending {
+impl PendingChanges {
     /// Adds a pending entry. `is_on_disk` is ignored if another pending entry already refers to the object.
     pub(super) fn put(&mut self, entry: Arc<Entry>, is_on_disk: bool) {
         let waiting = self.objects.entry(entry.object).or_insert_with(|| {
             self.new_bytes += if is_on_disk { 0 } else { entry.size };
-            Waiting { names: 0, size: entry.size, is_on_disk }
+            PendingObject { references: 0, size: entry.size, is_on_disk }
         });
-        waiting.names += 1;
+        waiting.references += 1;
         let old = self.changes.insert(entry.key, Some(entry));
-        self.no_longer_names(old.flatten());
+        self.release_reference(old.flatten());
     }
 
     pub(super) fn remove(&mut self, key: KeyHash) {
         let old = self.changes.insert(key, None);
-        self.no_longer_names(old.flatten());
+        self.release_reference(old.flatten());
     }
 
     /// Drops the pending change for a key, normally because it has been written.
-    pub(super) fn forget(&mut self, key: &KeyHash) {
+    pub(super) fn mark_written(&mut self, key: &KeyHash) {
         let old = self.changes.remove(key);
-        self.no_longer_names(old.flatten());
+        self.release_reference(old.flatten());
     }
 
     /// Records that an object was added to or removed from the on-disk index.
@@ -62,11 +62,11 @@ impl Pending {
         }
     }
 
-    fn no_longer_names(&mut self, entry: Option<Arc<Entry>>) {
+    fn release_reference(&mut self, entry: Option<Arc<Entry>>) {
         let Some(entry) = entry else { return };
         let Some(waiting) = self.objects.get_mut(&entry.object) else { return };
-        waiting.names -= 1;
-        if waiting.names == 0 {
+        waiting.references -= 1;
+        if waiting.references == 0 {
             self.new_bytes -= if waiting.is_on_disk { 0 } else { waiting.size };
             self.objects.remove(&entry.object);
         }
@@ -90,7 +90,7 @@ impl Pending {
     }
 
     /// Returns whether any pending entry refers to this object.
-    pub(super) fn names(&self, object: &ObjectId) -> bool {
+    pub(super) fn references(&self, object: &ObjectId) -> bool {
         self.objects.contains_key(object)
     }
 

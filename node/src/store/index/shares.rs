@@ -25,7 +25,7 @@ const COUNTED: [(Share, &str); 3] =
 
 impl Share {
     /// Returns the label that `status` prints.
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Self::Distributions => "distributions",
             Self::Images => "images",
@@ -47,9 +47,9 @@ impl Share {
 
 /// The changes that a batch makes to each sum.
 #[derive(Default)]
-pub(super) struct Changed([i64; COUNTED.len()]);
+pub(super) struct ShareDeltas([i64; COUNTED.len()]);
 
-impl Changed {
+impl ShareDeltas {
     pub(super) fn add(&mut self, url: &str, bytes: i64) {
         let share = Share::of(url);
         if let Some(place) = COUNTED.iter().position(|(counted, _)| *counted == share) {

@@ -2,13 +2,14 @@ use super::*;
 use crate::content::Url;
 use crate::family::Class;
 use crate::os::clock::Timestamp;
-use crate::store::object::{Head, Plan};
+use crate::store::object::{Head, ObjectPlan};
 
 fn entry(url: &str, object: u8, size: u64) -> Arc<Entry> {
     let url = Url::parse(url).unwrap();
-    let head = Head { status: http::StatusCode::OK, fields: http::HeaderMap::new() };
+    let head = Head { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
     let key = url.key_hash();
-    let plan = Plan { url, key, class: Class::Package, head, total: Some(size), digest: None, confirmed_at: None };
+    let plan =
+        ObjectPlan { url, key, class: Class::Package, head, total: Some(size), digest: None, confirmed_at: None };
     Arc::new(Entry::new(&plan, ObjectId([object; 32]), size, Timestamp(1)))
 }
 
@@ -41,9 +42,9 @@ fn object_is_counted_once_and_removed_with_its_last_key() {
 fn unreadable_index_reports_object_as_referenced() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
-    assert!(!index.names(&ObjectId([1; 32])));
+    assert!(!index.references(&ObjectId([1; 32])));
     *index.db.lock() = None;
-    assert!(index.names(&ObjectId([1; 32])));
+    assert!(index.references(&ObjectId([1; 32])));
 }
 
 #[test]
@@ -81,16 +82,16 @@ fn announced_changes_are_seen_before_they_are_written() {
     index.commit(&[Change::Put(mirror.clone())]).unwrap();
     assert_eq!((on_disk(), index.pending().new_bytes()), (10, 0), "the other name is no other object");
     index.commit(&[Change::Remove(mirror.key)]).unwrap();
-    index.forget_pending(&[Change::Put(mirror)]);
+    index.clear_pending(&[Change::Put(mirror)]);
     assert_eq!((on_disk(), index.pending().new_bytes()), (0, 10));
     assert!(index.look_up(&a.key).unwrap().is_some());
     index.commit(&[Change::Put(a.clone())]).unwrap();
     index.announce(&Change::Remove(a.key));
-    index.forget_pending(&[Change::Put(a.clone())]);
+    index.clear_pending(&[Change::Put(a.clone())]);
     assert!(index.look_up(&a.key).unwrap().is_none() && !index.is_unknown(&a.key));
     index.commit(&[Change::Remove(a.key)]).unwrap();
     assert!(!index.is_unknown(&a.key));
-    index.forget_pending(&[Change::Remove(a.key)]);
+    index.clear_pending(&[Change::Remove(a.key)]);
     assert!(index.pending_len() == 0 && index.is_unknown(&a.key));
     assert_eq!(index.objects(), 0);
 }
@@ -99,27 +100,27 @@ fn announced_changes_are_seen_before_they_are_written() {
 fn pending_objects_are_counted_immediately() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
-    let dice: Vec<u8> = (0..40u8).flat_map(|i| *blake3::hash(&[i]).as_bytes()).collect();
+    let rng: Vec<u8> = (0..40u8).flat_map(|i| *blake3::hash(&[i]).as_bytes()).collect();
     let mut batch = Vec::new();
-    for dice in dice.chunks_exact(3) {
-        let entry = entry(&format!("http://example.org/{}", dice[0] % 8), dice[1] % 6, 1 << (dice[1] % 6));
-        let change = if dice[2] % 4 == 0 { Change::Remove(entry.key) } else { Change::Put(entry) };
+    for rng in rng.chunks_exact(3) {
+        let entry = entry(&format!("http://example.org/{}", rng[0] % 8), rng[1] % 6, 1 << (rng[1] % 6));
+        let change = if rng[2] % 4 == 0 { Change::Remove(entry.key) } else { Change::Put(entry) };
         index.announce(&change);
         batch.push(change);
         // Sometimes a dequeued change is written slightly later than newer changes.
-        if dice[2] % 16 == 1 {
+        if rng[2] % 16 == 1 {
             index.commit(&batch[..batch.len() / 2]).unwrap();
-            index.forget_pending(&batch[..batch.len() / 2]);
+            index.clear_pending(&batch[..batch.len() / 2]);
             batch.drain(..batch.len() / 2);
         }
         let mut objects: std::collections::BTreeMap<_, _> =
             index.pending_entries().iter().map(|entry| (entry.object, entry.size)).collect();
-        assert!(objects.keys().all(|object| index.is_awaited(object)));
-        objects.retain(|object, _| !index.names(object));
+        assert!(objects.keys().all(|object| index.has_pending_reference(object)));
+        objects.retain(|object, _| !index.references(object));
         assert_eq!(index.pending().new_bytes(), objects.values().sum::<u64>());
     }
     index.commit(&batch).unwrap();
-    index.forget_pending(&batch);
+    index.clear_pending(&batch);
     assert_eq!((index.pending_len(), index.pending().new_bytes()), (0, 0));
     index.check(true).unwrap();
     assert_eq!(index.losses(), 0);
@@ -152,9 +153,9 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
     index.check(true).unwrap();
     assert_eq!((index.look_up(&a.key).unwrap().unwrap().object, index.losses()), (a.object, 0));
     drop(index);
-    let mut bent = encode(&a).unwrap();
-    bent[60] ^= 1;
-    for (value, is_seen_at_a_look) in [(Some(&bent[..]), true), (None, false)] {
+    let mut tampered = encode(&a).unwrap();
+    tampered[60] ^= 1;
+    for (value, is_seen_at_a_look) in [(Some(&tampered[..]), true), (None, false)] {
         write(&path, &a.key, value);
         let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
         assert!(index.look_up(&a.key).unwrap().is_none());

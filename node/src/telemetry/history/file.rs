@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use super::ring::Slot;
-use super::{History, SUMS, Sums};
+use super::{History, TOTALS_FIELDS, TrafficTotals};
 
 /// The number of records that hold the totals. They are written alternately, so one of them is always intact.
 const TOTALS: usize = 2;
@@ -24,10 +24,10 @@ struct Layout {
     sums: usize,
 }
 
-const LAYOUT: Layout = Layout { name: "imirror history 2", sums: SUMS };
+const LAYOUT: Layout = Layout { name: "imirror history 2", sums: TOTALS_FIELDS };
 
 /// The previous record format, which lacks the final `bytes_saved` field.
-const EARLIER: Layout = Layout { name: "imirror history 1", sums: SUMS - 1 };
+const PREVIOUS_LAYOUT: Layout = Layout { name: "imirror history 1", sums: TOTALS_FIELDS - 1 };
 
 impl Layout {
     const fn record(&self) -> usize {
@@ -58,7 +58,7 @@ impl File {
         let (turn, history) = match (bytes.is_empty(), std::fs::File::open(earlier)) {
             (true, Ok(earlier)) => {
                 earlier.take(size(&History::default()) as u64).read_to_end(&mut bytes)?;
-                decode(&bytes, &EARLIER)
+                decode(&bytes, &PREVIOUS_LAYOUT)
             }
             _ => decode(&bytes, &LAYOUT),
         };
@@ -81,7 +81,7 @@ impl File {
 /// The records that have changed since the history was last written.
 #[derive(Debug)]
 pub struct Changes {
-    total: Sums,
+    total: TrafficTotals,
     slots: Vec<(usize, Slot)>,
 }
 
@@ -120,29 +120,29 @@ fn decode(bytes: &[u8], layout: &Layout) -> (u64, History) {
     (turn, history)
 }
 
-fn encode(start: u64, sums: &Sums) -> [u8; RECORD] {
+fn encode(start: u64, sums: &TrafficTotals) -> [u8; RECORD] {
     let mut record = [0; RECORD];
     let numbers = std::iter::once(start).chain(sums.numbers());
     for (field, number) in record.chunks_mut(8).zip(numbers) {
         field.copy_from_slice(&number.to_le_bytes());
     }
-    let check = check(&record[..RECORD - 8], &LAYOUT);
+    let check = checksum(&record[..RECORD - 8], &LAYOUT);
     record[RECORD - 8..].copy_from_slice(&check);
     record
 }
 
-fn record(bytes: &[u8], layout: &Layout) -> Option<(u64, Sums)> {
+fn record(bytes: &[u8], layout: &Layout) -> Option<(u64, TrafficTotals)> {
     let (fields, sum) = bytes.split_at_checked(layout.record() - 8)?;
-    if sum != check(fields, layout) {
+    if sum != checksum(fields, layout) {
         return None;
     }
     let mut numbers = fields.chunks_exact(8).map(|field| field.try_into().map_or(0, u64::from_le_bytes));
     let start = numbers.next()?;
-    let sums = Sums::from_numbers(std::array::from_fn(|_| numbers.next().unwrap_or(0)));
-    Some((start, if layout.sums == SUMS { sums } else { sums.with_savings() }))
+    let sums = TrafficTotals::from_numbers(std::array::from_fn(|_| numbers.next().unwrap_or(0)));
+    Some((start, if layout.sums == TOTALS_FIELDS { sums } else { sums.with_savings() }))
 }
 
-fn check(fields: &[u8], layout: &Layout) -> [u8; 8] {
+fn checksum(fields: &[u8], layout: &Layout) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(layout.name.as_bytes()).update(fields);
     let mut sum = [0; 8];
@@ -156,38 +156,38 @@ mod tests {
     use crate::os::clock::Timestamp;
     use crate::telemetry::history::Span;
 
-    fn sums(n: u64) -> Sums {
-        Sums { bytes_from_disk: n, bytes_to_clients: 3 * n, ..Sums::default() }
+    fn sums(n: u64) -> TrafficTotals {
+        TrafficTotals { bytes_from_disk: n, bytes_to_clients: 3 * n, ..TrafficTotals::default() }
     }
 
-    fn kept(folder: &Path) -> (File, History) {
-        File::open(&folder.join("traffic"), &folder.join("history")).unwrap()
+    fn kept(dir: &Path) -> (File, History) {
+        File::open(&dir.join("traffic"), &dir.join("history")).unwrap()
     }
 
     #[test]
     fn history_survives_a_restart_and_keeps_counting() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let at = Timestamp(1_793_526_185_007);
-        let (mut file, mut history) = kept(folder.path());
+        let (mut file, mut history) = kept(dir.path());
         for round in 1..=3 {
             history.record(Timestamp(at.0 + round * 2000), sums(round * 10));
             file.write(history.take_changes()).unwrap();
         }
         assert!(history.take_changes().slots.is_empty());
-        let (mut file, mut again) = kept(folder.path());
+        let (mut file, mut again) = kept(dir.path());
         assert_eq!((again.total(), again.series(Span::Hour, at)), (sums(30), history.series(Span::Hour, at)));
         // After a restart, the process's counters start from zero again.
         again.record(Timestamp(at.0 + 10_000), sums(1));
         file.write(again.take_changes()).unwrap();
-        assert_eq!(kept(folder.path()).1.total(), sums(31));
-        let len = std::fs::metadata(folder.path().join("traffic")).unwrap().len();
+        assert_eq!(kept(dir.path()).1.total(), sums(31));
+        let len = std::fs::metadata(dir.path().join("traffic")).unwrap().len();
         assert!(len <= size(&history) as u64 && size(&history) < 200_000, "{len}");
     }
 
     /// The test builds the file byte by byte, in the format that the first version wrote.
     #[test]
     fn history_in_the_previous_format_is_imported() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let record = |start: u64, to_clients: u64, from_upstream: u64| {
             let numbers = [start, 0, 0, 0, from_upstream, to_clients, 0, 9, 8, 1, 0, 0];
             let fields: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
@@ -203,8 +203,8 @@ mod tests {
             file.resize(before + len as usize * 104, 0);
             file[before + place * 104..][..104].copy_from_slice(&record(start, 50, 20));
         }
-        std::fs::write(folder.path().join("history"), &file).unwrap();
-        let (mut new, mut history) = kept(folder.path());
+        std::fs::write(dir.path().join("history"), &file).unwrap();
+        let (mut new, mut history) = kept(dir.path());
         let check = |history: &History| {
             assert_eq!((history.total().bytes_saved, history.total().hits), (800, 8));
             assert_eq!(history.hours(at, 9).iter().map(|(_, sums)| sums.bytes_saved).collect::<Vec<_>>(), [30]);
@@ -213,9 +213,9 @@ mod tests {
         check(&history);
         // The new file receives the complete history, and the old file stays unchanged for the older version.
         new.write(history.take_changes()).unwrap();
-        assert!(std::fs::read(folder.path().join("history")).unwrap() == file);
-        std::fs::remove_file(folder.path().join("history")).unwrap();
-        check(&kept(folder.path()).1);
+        assert!(std::fs::read(dir.path().join("history")).unwrap() == file);
+        std::fs::remove_file(dir.path().join("history")).unwrap();
+        check(&kept(dir.path()).1);
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub use site::{Counts, SiteHistory};
 /// Traffic totals for some period, such as one interval or the time since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Sums {
+pub struct TrafficTotals {
     pub bytes_from_memory: u64,
     pub bytes_from_disk: u64,
     pub bytes_from_peers: u64,
@@ -42,8 +42,8 @@ pub struct Sums {
 /// of small responses, which leave the uplink idle for most of that time.
 const BUSY_MIN: u64 = 16 << 10;
 
-/// The number of fields in [`Sums`].
-const SUMS: usize = 12;
+/// The number of fields in [`TrafficTotals`].
+const TOTALS_FIELDS: usize = 12;
 
 /// The time range and resolution of a series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,16 +97,16 @@ impl Series {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History {
     rings: [Ring; 3],
-    total: Sums,
+    total: TrafficTotals,
     /// The time and the counter values of the previous sample.
-    last: Option<(Timestamp, Sums)>,
+    last: Option<(Timestamp, TrafficTotals)>,
 }
 
 impl Span {
     const ALL: [Self; 3] = [Self::Hour, Self::Days, Self::Month];
 
     /// Parses the name of a span as it appears in a URL.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|span| span.name() == name)
     }
 
@@ -130,7 +130,7 @@ impl Span {
 
 impl Default for History {
     fn default() -> Self {
-        Self { rings: Span::ALL.map(|span| Ring::new(span.dimensions())), total: Sums::default(), last: None }
+        Self { rings: Span::ALL.map(|span| Ring::new(span.dimensions())), total: TrafficTotals::default(), last: None }
     }
 }
 
@@ -139,8 +139,8 @@ impl History {
     ///
     /// Call this at least every 10 seconds, because all traffic since the previous sample is attributed to the interval
     /// that contains `now`.
-    pub fn record(&mut self, now: Timestamp, counters: Sums) {
-        let (before, known) = self.last.unwrap_or((now, Sums::default()));
+    pub fn record(&mut self, now: Timestamp, counters: TrafficTotals) {
+        let (before, known) = self.last.unwrap_or((now, TrafficTotals::default()));
         // When two callers sample concurrently, the one with the older counter values can arrive second.
         let counters = counters.max(&known);
         let mut new = counters.since(&known);
@@ -155,19 +155,19 @@ impl History {
     }
 
     /// Returns the totals since the history was first created.
-    pub fn total(&self) -> Sums {
+    pub fn total(&self) -> TrafficTotals {
         self.total
     }
 
     /// Raises the totals to at least `total`, which is what other nodes have on record for this node.
-    pub fn was_at_least(&mut self, total: &Sums) {
+    pub fn raise_to(&mut self, total: &TrafficTotals) {
         self.total = self.total.max(total);
     }
 
     /// Returns the traffic between `since` and `now`, to a precision of 5 minutes. Only the last two days are covered.
-    pub fn since(&self, since: Timestamp, now: Timestamp) -> Sums {
+    pub fn since(&self, since: Timestamp, now: Timestamp) -> TrafficTotals {
         let range = since.unix_seconds()..=now.unix_seconds();
-        self.ring(Span::Days).within(range).fold(Sums::default(), |sum, (_, sums)| sum.plus(sums))
+        self.ring(Span::Days).within(range).fold(TrafficTotals::default(), |sum, (_, sums)| sum.plus(sums))
     }
 
     /// Returns the rates for the last hour, two days or month, ending with the interval that contains `now`.
@@ -178,7 +178,9 @@ impl History {
         // covers about that long.
         let begun = (now.unix_seconds() % ring.step).clamp(2, ring.step);
         let seconds = |i: usize| if i + 1 == sums.len() { begun } else { ring.step };
-        let rate = |pick: fn(&Sums) -> u64, i: usize, sums: &Option<Sums>| sums.map(|sums| pick(&sums) / seconds(i));
+        let rate = |pick: fn(&TrafficTotals) -> u64, i: usize, sums: &Option<TrafficTotals>| {
+            sums.map(|sums| pick(&sums) / seconds(i))
+        };
         let rates = |pick| sums.iter().enumerate().map(|(i, sums)| rate(pick, i, sums)).collect();
         Series {
             start,
@@ -203,7 +205,7 @@ impl History {
 
     /// Returns hourly totals for the last `hours` hours, newest first. Hours in which the node was not running are
     /// omitted.
-    pub fn hours(&self, now: Timestamp, hours: usize) -> Vec<(Timestamp, Sums)> {
+    pub fn hours(&self, now: Timestamp, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
         let first = now.before(Duration::from_secs(3600) * u32::try_from(hours.saturating_sub(1)).unwrap_or(u32::MAX));
         let from = first.unix_seconds() / 3600 * 3600;
         let ring = self.ring(Span::Month);
@@ -218,7 +220,7 @@ impl History {
     }
 }
 
-impl Sums {
+impl TrafficTotals {
     /// Fills in a missing `bytes_saved` the way older versions computed it: bytes sent to clients minus bytes received
     /// from upstream.
     fn with_savings(self) -> Self {
@@ -226,7 +228,8 @@ impl Sums {
         Self { bytes_saved: if self.bytes_saved == 0 { saved } else { self.bytes_saved }, ..self }
     }
 
-    /// Estimates how long it would have taken to download [`Sums::bytes_saved`] at the uplink's measured speed.
+    /// Estimates how long it would have taken to download [`TrafficTotals::bytes_saved`] at the uplink's measured
+    /// speed.
     pub fn time_saved(&self) -> Option<Duration> {
         let busy = self.upstream_busy_ms as f64 / 1e3;
         (self.bytes_from_upstream > 0 && busy > 0.0)
@@ -265,7 +268,7 @@ impl Sums {
     }
 
     /// Returns the fields in declaration order, which is also their order in the history file.
-    fn numbers(&self) -> [u64; SUMS] {
+    fn numbers(&self) -> [u64; TOTALS_FIELDS] {
         let s = self;
         [
             s.bytes_from_memory,
@@ -283,7 +286,7 @@ impl Sums {
         ]
     }
 
-    fn from_numbers(n: [u64; SUMS]) -> Self {
+    fn from_numbers(n: [u64; TOTALS_FIELDS]) -> Self {
         Self {
             bytes_from_memory: n[0],
             bytes_from_disk: n[1],
@@ -301,7 +304,7 @@ impl Sums {
     }
 }
 
-impl From<&Traffic> for Sums {
+impl From<&Traffic> for TrafficTotals {
     fn from(traffic: &Traffic) -> Self {
         Self {
             bytes_from_memory: traffic.bytes_from_memory,

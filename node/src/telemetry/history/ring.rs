@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::Sums;
+use super::TrafficTotals;
 
 /// A ring buffer for one resolution. All times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) struct Ring {
 pub(super) struct Slot {
     /// The start time of the interval, or 0 if the slot has never been used.
     pub(super) start: u64,
-    pub(super) sums: Sums,
+    pub(super) sums: TrafficTotals,
     /// Whether the slot has changed since it was last written to the file.
     unwritten: bool,
 }
@@ -33,9 +33,9 @@ impl Ring {
     }
 
     /// Adds `sums` to the interval that contains `now`.
-    pub(super) fn add(&mut self, now: u64, sums: &Sums) {
+    pub(super) fn add(&mut self, now: u64, sums: &TrafficTotals) {
         let start = now - now % self.step;
-        let place = self.place(start);
+        let place = self.slot_index(start);
         let slot = &mut self.slots[place];
         if slot.start != start {
             *slot = Slot { start, ..Slot::default() };
@@ -45,7 +45,7 @@ impl Ring {
     }
 
     /// Returns the intervals that start within `times`, in no particular order.
-    pub(super) fn within(&self, times: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &Sums)> {
+    pub(super) fn within(&self, times: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &TrafficTotals)> {
         self.slots
             .iter()
             .filter(move |slot| slot.start > 0 && times.contains(&slot.start))
@@ -54,18 +54,20 @@ impl Ring {
 
     /// Returns the start time of the oldest interval, and the totals of all intervals up to the one that contains
     /// `now`.
-    pub(super) fn last(&self, now: u64) -> (u64, Vec<Option<Sums>>) {
+    pub(super) fn last(&self, now: u64) -> (u64, Vec<Option<TrafficTotals>>) {
         let end = now - now % self.step;
         let first = end.saturating_sub(self.step * (self.slots.len() as u64 - 1));
         let starts = (0..self.slots.len() as u64).map(|i| first + i * self.step);
-        let sums = starts.map(|start| Some(self.slots[self.place(start)]).filter(|s| s.start == start).map(|s| s.sums));
+        let sums =
+            starts.map(|start| Some(self.slots[self.slot_index(start)]).filter(|s| s.start == start).map(|s| s.sums));
         (first, sums.collect())
     }
 
     /// Restores an interval that was read from disk. Set `elsewhere` if it came from another file and must be written
-    /// again. The interval is ignored if it does not belong in slot `place`, for example after the ring was resized.
-    pub(super) fn restore(&mut self, place: usize, start: u64, sums: Sums, elsewhere: bool) {
-        if start > 0 && start.is_multiple_of(self.step) && place < self.slots.len() && self.place(start) == place {
+    /// again. The interval is ignored if it does not belong in slot `slot_index`, for example after the ring was
+    /// resized.
+    pub(super) fn restore(&mut self, place: usize, start: u64, sums: TrafficTotals, elsewhere: bool) {
+        if start > 0 && start.is_multiple_of(self.step) && place < self.slots.len() && self.slot_index(start) == place {
             self.slots[place] = Slot { start, sums, unwritten: elsewhere };
         }
     }
@@ -78,7 +80,7 @@ impl Ring {
             .filter_map(|(place, slot)| std::mem::take(&mut slot.unwritten).then_some((place, *slot)))
     }
 
-    fn place(&self, start: u64) -> usize {
+    fn slot_index(&self, start: u64) -> usize {
         // The remainder is less than the number of slots, so it fits in a `usize`.
         (start / self.step % self.slots.len() as u64) as usize
     }

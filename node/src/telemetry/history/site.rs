@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Sums;
+use super::TrafficTotals;
 use crate::os::clock::Timestamp;
-use crate::telemetry::status::Kept;
+use crate::telemetry::status::PersistentTotals;
 
 /// The maximum number of nodes in the table. It protects against a peer that reports invented nodes.
 const NODES_MAX: usize = 1024;
@@ -21,7 +21,7 @@ const NODES_MAX: usize = 1024;
 const SAME_DAY: Duration = Duration::from_secs(12 * 3600);
 
 /// Traffic totals by node ID.
-pub type Counts = BTreeMap<String, Kept>;
+pub type Counts = BTreeMap<String, PersistentTotals>;
 
 /// This node's copy of the site's traffic totals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,11 +31,11 @@ pub struct SiteHistory {
     own: String,
     /// This node's totals when its identity last changed, as happens when a machine is cloned. The site already counts
     /// this traffic under the former ID.
-    before: Kept,
+    before: PersistentTotals,
     nodes: Counts,
 }
 
-impl Kept {
+impl PersistentTotals {
     /// Merges two snapshots of the same node's totals, keeping the more recent values.
     fn join(&mut self, other: &Self) {
         self.total = self.total.max(&other.total);
@@ -56,7 +56,7 @@ impl Kept {
 impl SiteHistory {
     /// Resumes from the table that an earlier run saved. `counted` holds this node's totals so far. The table is
     /// discarded if the node now belongs to a different site.
-    pub fn resumed(mut self, site: String, own: String, counted: &Kept) -> Self {
+    pub fn resumed(mut self, site: String, own: String, counted: &PersistentTotals) -> Self {
         if self.site != site {
             return Self { site, own, ..Self::default() };
         }
@@ -70,32 +70,33 @@ impl SiteHistory {
     }
 
     /// Returns the totals to report to peers, which are `counted` minus the traffic under a former identity.
-    pub fn own(&self, counted: &Kept) -> Kept {
+    pub fn own(&self, counted: &PersistentTotals) -> PersistentTotals {
         counted.since(&self.before)
     }
 
     /// Updates this node's own entry from its current totals.
-    pub fn count(&mut self, counted: &Kept, now: Timestamp) {
+    pub fn count(&mut self, counted: &PersistentTotals, now: Timestamp) {
         let (node, own) = (self.own.clone(), self.own(counted));
-        self.learn(&node, own, now);
+        self.merge(&node, own, now);
     }
 
     /// Returns a lower bound for this node's totals, based on what peers have on record. This restores the totals if
     /// the node's own history file is lost or outdated.
-    pub fn own_total(&self) -> Sums {
-        self.nodes.get(&self.own).map_or_else(Sums::default, |known| known.total.plus(&self.before.total))
+    pub fn own_total(&self) -> TrafficTotals {
+        self.nodes.get(&self.own).map_or_else(TrafficTotals::default, |known| known.total.plus(&self.before.total))
     }
 
     /// Merges the totals of `node`, whether that node or another one reported them.
-    pub fn learn(&mut self, node: &str, told: Kept, now: Timestamp) {
+    pub fn merge(&mut self, node: &str, reported: PersistentTotals, now: Timestamp) {
         if !self.nodes.contains_key(node) && self.nodes.len() >= NODES_MAX {
             return;
         }
-        let told = told.by_this_version(now);
+        let reported = reported.with_missing_fields(now);
         // Ignore daily totals from a clock that is ahead, because they would take precedence over all later days.
-        let is_ahead = told.midnight > now && told.midnight.since(now) > SAME_DAY;
-        let told = if is_ahead { Kept { total: told.total, ..Kept::default() } } else { told };
-        self.nodes.entry(node.to_owned()).or_default().join(&told);
+        let is_ahead = reported.midnight > now && reported.midnight.since(now) > SAME_DAY;
+        let reported =
+            if is_ahead { PersistentTotals { total: reported.total, ..PersistentTotals::default() } } else { reported };
+        self.nodes.entry(node.to_owned()).or_default().join(&reported);
     }
 
     /// Returns the totals of all known nodes, to be sent to peers.
@@ -104,24 +105,25 @@ impl SiteHistory {
     }
 
     /// Sums the totals of all nodes, both for the day that began at `midnight` and for all time.
-    pub fn of_site(&self, midnight: Timestamp) -> Kept {
-        let is_today = |kept: &Kept| kept.midnight.since(midnight).max(midnight.since(kept.midnight)) < SAME_DAY;
-        let sum = |sum: Kept, kept: &Kept| Kept {
+    pub fn site_totals(&self, midnight: Timestamp) -> PersistentTotals {
+        let is_today =
+            |kept: &PersistentTotals| kept.midnight.since(midnight).max(midnight.since(kept.midnight)) < SAME_DAY;
+        let sum = |sum: PersistentTotals, kept: &PersistentTotals| PersistentTotals {
             today: if is_today(kept) { sum.today.plus(&kept.today) } else { sum.today },
             total: sum.total.plus(&kept.total),
             midnight,
         };
-        self.nodes.values().fold(Kept { midnight, ..Kept::default() }, sum)
+        self.nodes.values().fold(PersistentTotals { midnight, ..PersistentTotals::default() }, sum)
     }
 }
 
-impl Kept {
+impl PersistentTotals {
     /// Fills in `midnight` and `bytes_saved`, which older versions do not report.
-    fn by_this_version(self, now: Timestamp) -> Self {
+    fn with_missing_fields(self, now: Timestamp) -> Self {
         if self.midnight != Timestamp::default() {
             return self;
         }
-        let [today, total] = [self.today, self.total].map(Sums::with_savings);
+        let [today, total] = [self.today, self.total].map(TrafficTotals::with_savings);
         Self { today, total, midnight: now.midnight() }
     }
 }
@@ -134,17 +136,17 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const START: Timestamp = Timestamp(1_793_534_400_000);
 
-    fn saved(bytes: u64) -> Sums {
-        Sums { bytes_saved: bytes, ..Sums::default() }
+    fn saved(bytes: u64) -> TrafficTotals {
+        TrafficTotals { bytes_saved: bytes, ..TrafficTotals::default() }
     }
 
     /// A simulated node. Its state is saved to disk when somebody views its totals or when it shuts down cleanly.
     #[derive(Clone, Default)]
     struct Node {
         id: String,
-        counted: Kept,
+        counted: PersistentTotals,
         known: SiteHistory,
-        on_disk: (Kept, SiteHistory),
+        on_disk: (PersistentTotals, SiteHistory),
         is_up: bool,
         /// The highest site total that this node has displayed.
         seen: u64,
@@ -161,14 +163,14 @@ mod tests {
         fn tick(&mut self, now: Timestamp) {
             let midnight = now.midnight();
             if self.counted.midnight != midnight {
-                self.counted = Kept { midnight, today: Sums::default(), ..self.counted };
+                self.counted = PersistentTotals { midnight, today: TrafficTotals::default(), ..self.counted };
             }
             self.counted.total = self.counted.total.max(&self.known.own_total());
             self.known.count(&self.counted, now);
         }
 
         fn hears(&mut self, counts: &Counts, now: Timestamp) {
-            counts.iter().for_each(|(node, kept)| self.known.learn(node, *kept, now));
+            counts.iter().for_each(|(node, kept)| self.known.merge(node, *kept, now));
             self.tick(now);
         }
 
@@ -239,7 +241,7 @@ mod tests {
                     }
                     Step::Look(i) if nodes[i].is_up => {
                         (0..4).for_each(|other| exchange(&mut nodes, i, other, now));
-                        let sum = nodes[i].known.of_site(now.midnight());
+                        let sum = nodes[i].known.site_totals(now.midnight());
                         prop_assert!(sum.total.bytes_saved <= served && sum.today.bytes_saved <= sum.total.bytes_saved);
                         prop_assert!(sum.total.bytes_saved >= nodes[i].seen, "{} after {}", sum.total.bytes_saved, nodes[i].seen);
                         nodes[i].seen = sum.total.bytes_saved;
@@ -274,7 +276,7 @@ mod tests {
             for _ in 0..2 {
                 (0..4).for_each(|a| (0..4).for_each(|b| exchange(&mut nodes, a, b, now)));
             }
-            let sums: Vec<Kept> = nodes.iter().map(|node| node.known.of_site(now.midnight())).collect();
+            let sums: Vec<PersistentTotals> = nodes.iter().map(|node| node.known.site_totals(now.midnight())).collect();
             prop_assert!(sums.iter().all(|sum| *sum == sums[0]), "{sums:?}");
             prop_assert!(sums[0].total.bytes_saved <= served && (has_lost || sums[0].total.bytes_saved == served));
         }
@@ -282,35 +284,35 @@ mod tests {
 
     #[test]
     fn daily_totals_tolerate_time_zones_and_wrong_clocks() {
-        let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &Kept::default());
+        let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &PersistentTotals::default());
         let midnight = Timestamp(START.0 + HOUR / 2);
-        let kept = |hours: i64, bytes: u64| Kept {
+        let kept = |hours: i64, bytes: u64| PersistentTotals {
             midnight: Timestamp(midnight.0.wrapping_add_signed(hours * HOUR as i64)),
             today: saved(bytes),
             total: saved(10 * bytes),
         };
         let now = Timestamp(midnight.0 + HOUR);
-        known.learn("a", kept(0, 1), now);
-        known.learn("two hours west", kept(2, 10), now);
-        known.learn("gone since yesterday", kept(-24, 100), now);
-        known.learn("a clock of another century", kept(900_000, 1000), now);
-        let sum = known.of_site(midnight);
+        known.merge("a", kept(0, 1), now);
+        known.merge("two hours west", kept(2, 10), now);
+        known.merge("gone since yesterday", kept(-24, 100), now);
+        known.merge("a clock of another century", kept(900_000, 1000), now);
+        let sum = known.site_totals(midnight);
         assert_eq!((sum.today.bytes_saved, sum.total.bytes_saved), (11, 11_110));
-        known.learn("a clock of another century", kept(0, 1001), now);
-        assert_eq!(known.of_site(midnight).today.bytes_saved, 1012, "it has been set");
+        known.merge("a clock of another century", kept(0, 1001), now);
+        assert_eq!(known.site_totals(midnight).today.bytes_saved, 1012, "it has been set");
     }
 
     #[test]
     fn changing_site_resets_the_table_and_old_reports_are_accepted() {
-        let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &Kept::default());
-        let sums = Sums { bytes_to_clients: 30, bytes_from_upstream: 10, ..Sums::default() };
-        known.learn("b", Kept { today: sums, total: sums, midnight: Timestamp(0) }, START);
-        let sum = known.of_site(START.midnight());
+        let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &PersistentTotals::default());
+        let sums = TrafficTotals { bytes_to_clients: 30, bytes_from_upstream: 10, ..TrafficTotals::default() };
+        known.merge("b", PersistentTotals { today: sums, total: sums, midnight: Timestamp(0) }, START);
+        let sum = known.site_totals(START.midnight());
         assert_eq!((sum.today.bytes_saved, sum.total.bytes_saved), (20, 20));
         let again: SiteHistory = serde_json::from_str(&serde_json::to_string(&known).unwrap()).unwrap();
-        assert_eq!(again.clone().resumed("site".into(), "a".into(), &Kept::default()), known);
-        assert_eq!(again.resumed("other".into(), "a".into(), &Kept::default()).counts().len(), 0);
-        (0..2 * NODES_MAX).for_each(|i| known.learn(&i.to_string(), Kept::default(), START));
+        assert_eq!(again.clone().resumed("site".into(), "a".into(), &PersistentTotals::default()), known);
+        assert_eq!(again.resumed("other".into(), "a".into(), &PersistentTotals::default()).counts().len(), 0);
+        (0..2 * NODES_MAX).for_each(|i| known.merge(&i.to_string(), PersistentTotals::default(), START));
         assert_eq!(known.counts().len(), NODES_MAX);
     }
 }

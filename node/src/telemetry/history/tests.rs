@@ -6,8 +6,8 @@ const DAY: u64 = 86_400_000;
 /// Noon on an arbitrary day, in milliseconds since 1970.
 const NOON: u64 = 1_793_534_400_000;
 
-fn upstream(bytes: u64) -> Sums {
-    Sums { bytes_from_upstream: bytes, bytes_to_clients: 4 * bytes, ..Sums::default() }
+fn upstream(bytes: u64) -> TrafficTotals {
+    TrafficTotals { bytes_from_upstream: bytes, bytes_to_clients: 4 * bytes, ..TrafficTotals::default() }
 }
 
 #[test]
@@ -56,30 +56,36 @@ fn gaps_and_expired_intervals_have_no_rate() {
 #[test]
 fn savings_are_the_bytes_that_did_not_cross_the_uplink() {
     let mut history = History::default();
-    history.record(Timestamp(NOON), Sums::default());
+    history.record(Timestamp(NOON), TrafficTotals::default());
     // Two seconds of downloading are followed by two seconds of cache hits.
-    history.record(Timestamp(NOON + 2000), Sums { hits: 0, misses: 1, ..upstream(1_000_000) });
-    let end = Sums { bytes_to_clients: 9_000_000, bytes_saved: 8_000_000, hits: 3, misses: 1, ..upstream(1_000_000) };
+    history.record(Timestamp(NOON + 2000), TrafficTotals { hits: 0, misses: 1, ..upstream(1_000_000) });
+    let end = TrafficTotals {
+        bytes_to_clients: 9_000_000,
+        bytes_saved: 8_000_000,
+        hits: 3,
+        misses: 1,
+        ..upstream(1_000_000)
+    };
     history.record(Timestamp(NOON + 4000), end);
     let total = history.total();
     assert_eq!((total.bytes_saved, total.upstream_busy_ms), (8_000_000, 2000));
     assert_eq!(total.time_saved(), Some(Duration::from_secs(16)), "at 500 kB a second");
     assert_eq!(total.hit_ratio(), Some(0.75));
     assert_eq!(total.byte_hit_ratio(), Some(8.0 / 9.0));
-    let nothing = Sums::default();
+    let nothing = TrafficTotals::default();
     assert_eq!((nothing.hit_ratio(), nothing.byte_hit_ratio(), nothing.time_saved()), (None, None, None));
 }
 
 #[test]
 fn small_responses_do_not_affect_the_uplink_speed() {
     let mut history = History::default();
-    history.record(Timestamp(NOON), Sums::default());
+    history.record(Timestamp(NOON), TrafficTotals::default());
     let (bytes_from_upstream, bytes_to_clients, bytes_saved) = (477, 30_000_000, 20_000_000);
-    let small = Sums { bytes_from_upstream, bytes_to_clients, bytes_saved, ..Sums::default() };
+    let small = TrafficTotals { bytes_from_upstream, bytes_to_clients, bytes_saved, ..TrafficTotals::default() };
     history.record(Timestamp(NOON + 2000), small);
     assert_eq!(history.total().time_saved(), None);
     // The earlier small response must not lower the speed that is measured for a large download.
-    let both = Sums { bytes_from_upstream: 10_000_477, ..small };
+    let both = TrafficTotals { bytes_from_upstream: 10_000_477, ..small };
     history.record(Timestamp(NOON + 4000), both);
     assert_eq!(history.total().time_saved().map(|time| time.as_secs()), Some(3), "20 MB at 5 MB a second");
 }
@@ -96,9 +102,9 @@ fn out_of_order_samples_are_not_counted_twice() {
 #[test]
 fn span_names_round_trip() {
     for span in Span::ALL {
-        assert_eq!(Span::named(span.name()), Some(span));
+        assert_eq!(Span::from_name(span.name()), Some(span));
     }
-    assert_eq!(Span::named("year"), None);
+    assert_eq!(Span::from_name("year"), None);
 }
 
 proptest! {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cache, Client, Download, Failure, Health, Kept, Prefetcher, Refused, Repo, Site, Status};
+use super::{
+    Cache, Client, Download, Failure, Health, PersistentTotals, Prefetcher, RefusedClient, Repo, Site, Status,
+};
 
 /// The summary of a node's status that it sends to its peers for display.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -12,7 +14,7 @@ use super::{Cache, Client, Download, Failure, Health, Kept, Prefetcher, Refused,
 pub struct Report {
     #[serde(rename = "flights")]
     pub downloads: Vec<Download>,
-    pub history: Kept,
+    pub history: PersistentTotals,
     /// The cache usage as measured by the node itself. Older versions do not send it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<Cache>,
@@ -23,23 +25,23 @@ pub struct Report {
     /// A copy of the node's [`Health::degraded`].
     pub degraded: Vec<String>,
     pub clients: Vec<Client>,
-    pub refused: Vec<Refused>,
+    pub refused: Vec<RefusedClient>,
 }
 
 /// The output of `imirror clients`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Clients {
     /// The clients of all nodes, most recently seen first.
-    pub clients: Vec<ClientOfSite>,
+    pub clients: Vec<SiteClient>,
     /// The clients that the queried node has refused.
-    pub refused: Vec<Refused>,
+    pub refused: Vec<RefusedClient>,
     /// The configuration line that would allow the refused clients.
     pub permit: String,
 }
 
 /// A client, together with the node that it used most recently.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ClientOfSite {
+pub struct SiteClient {
     #[serde(flatten)]
     pub client: Client,
     pub node: String,
@@ -47,25 +49,35 @@ pub struct ClientOfSite {
 
 impl From<Status> for Clients {
     fn from(status: Status) -> Self {
-        let of_site = |(node, client): (&str, Client)| ClientOfSite { client, node: node.into() };
-        let clients = status.clients_of_site().into_iter().map(of_site).collect();
+        let of_site = |(node, client): (&str, Client)| SiteClient { client, node: node.into() };
+        let clients = status.site_clients().into_iter().map(of_site).collect();
         Self { clients, refused: status.refused, permit: status.permit }
     }
 }
 
 /// The maximum number of downloads, repositories or clients in each list of a `Report`.
-const TOLD_MAX: usize = 100;
+const REPORTED_MAX: usize = 100;
 
 impl Report {
     /// Builds a node's report from its status and health.
     pub fn of(status: Status, health: Health) -> Self {
-        let Status { mut downloads, history, errors, mut repos, helper, cache, mut clients, mut refused, .. } = status;
-        downloads.truncate(TOLD_MAX);
-        repos.truncate(TOLD_MAX);
-        clients.truncate(TOLD_MAX);
-        refused.truncate(TOLD_MAX);
+        let Status {
+            mut downloads,
+            history,
+            errors,
+            mut repos,
+            helper: prefetcher,
+            cache,
+            mut clients,
+            mut refused,
+            ..
+        } = status;
+        downloads.truncate(REPORTED_MAX);
+        repos.truncate(REPORTED_MAX);
+        clients.truncate(REPORTED_MAX);
+        refused.truncate(REPORTED_MAX);
         let (cache, degraded) = (Some(cache), health.degraded);
-        Self { downloads, history, cache, errors, repos, helper, degraded, clients, refused }
+        Self { downloads, history, cache, errors, repos, helper: prefetcher, degraded, clients, refused }
     }
 }
 
@@ -91,19 +103,19 @@ impl Site {
 /// Site-wide views, which combine this node's status with the reports received from its peers.
 impl Status {
     /// Returns whether the site has other nodes, counting those that disappeared recently.
-    pub fn has_others(&self) -> bool {
+    pub fn has_peers(&self) -> bool {
         self.site.nodes.len() + self.site.gone.len() > 1
     }
 
     /// Returns the downloads in progress, each with the name of its node. This node's downloads come first.
-    pub fn downloads_of_site(&self) -> Vec<(&str, &Download)> {
+    pub fn site_downloads(&self) -> Vec<(&str, &Download)> {
         let own = self.downloads.iter().map(|download| (self.node.name.as_str(), download));
         own.chain(self.reports().flat_map(|(name, it)| it.downloads.iter().map(move |download| (name, download))))
             .collect()
     }
 
     /// Returns the recent failures of all nodes, each with the name of its node, newest first.
-    pub fn errors_of_site(&self) -> Vec<(&str, &Failure)> {
+    pub fn site_errors(&self) -> Vec<(&str, &Failure)> {
         let own = self.errors.iter().map(|failure| (self.node.name.as_str(), failure));
         let others = self.reports().flat_map(|(name, it)| it.errors.iter().map(move |failure| (name, failure)));
         let mut all: Vec<_> = own.chain(others).collect();
@@ -113,11 +125,11 @@ impl Status {
 
     /// Returns all repositories, starting with this node's. If several nodes know a repository, the entry with the
     /// newest generation is used.
-    pub fn repos_of_site(&self) -> Vec<&Repo> {
+    pub fn site_repos(&self) -> Vec<&Repo> {
         let mut all: Vec<&Repo> = self.repos.iter().collect();
         for repo in self.reports().flat_map(|(_, report)| &report.repos) {
             match all.iter_mut().find(|known| known.name == repo.name) {
-                Some(known) if known.made() < repo.made() => *known = repo,
+                Some(known) if known.published() < repo.published() => *known = repo,
                 Some(_) => {}
                 None => all.push(repo),
             }
@@ -126,7 +138,7 @@ impl Status {
     }
 
     /// Returns each client with its totals over all nodes and the node that it used last, most recently seen first.
-    pub fn clients_of_site(&self) -> Vec<(&str, Client)> {
+    pub fn site_clients(&self) -> Vec<(&str, Client)> {
         let own = self.clients.iter().map(|client| (self.node.name.as_str(), client));
         let others = self.reports().flat_map(|(name, it)| it.clients.iter().map(move |client| (name, client)));
         let mut all: BTreeMap<&str, (&str, Client)> = BTreeMap::new();
@@ -148,20 +160,20 @@ impl Status {
     }
 
     /// Returns the refused clients, each with the name of the node that refused it.
-    pub fn refused_of_site(&self) -> Vec<(&str, &Refused)> {
+    pub fn site_refused(&self) -> Vec<(&str, &RefusedClient)> {
         let own = self.refused.iter().map(|refused| (self.node.name.as_str(), refused));
         own.chain(self.reports().flat_map(|(name, it)| it.refused.iter().map(move |refused| (name, refused)))).collect()
     }
 
     /// Returns the prefetchers that are enabled or have packages selected, each with the name of its node.
-    pub fn prefetching_of_site(&self) -> Vec<(&str, &Prefetcher)> {
+    pub fn site_prefetchers(&self) -> Vec<(&str, &Prefetcher)> {
         let others = self.reports().map(|(name, report)| (name, &report.helper));
         let all = std::iter::once((self.node.name.as_str(), &self.helper)).chain(others);
-        all.filter(|(_, helper)| helper.enabled || helper.wanted > 0).collect()
+        all.filter(|(_, prefetcher)| prefetcher.enabled || prefetcher.wanted > 0).collect()
     }
 
     /// Returns the reasons why peers are degraded, each with the name of the peer.
-    pub fn others_degraded(&self) -> Vec<(&str, &str)> {
+    pub fn degraded_peers(&self) -> Vec<(&str, &str)> {
         self.reports().flat_map(|(name, it)| it.degraded.iter().map(move |why| (name, why.as_str()))).collect()
     }
 

@@ -11,18 +11,18 @@ use crate::telemetry::Outcome;
 const LINES_MAX: usize = 5;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Why {
+pub struct Explanation {
     /// The name that the user searched for.
     pub name: String,
     /// The matching files, most recently requested first.
-    pub found: Vec<Found>,
+    pub found: Vec<ExplainedFile>,
     /// The number of additional matching files that are not listed.
     pub more: u64,
 }
 
 /// A matching file with its current state and its history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Found {
+pub struct ExplainedFile {
     #[serde(flatten)]
     pub now: Lookup,
     /// Past requests for the file, newest first.
@@ -59,7 +59,7 @@ pub struct Reason {
     pub why: String,
 }
 
-impl Why {
+impl Explanation {
     /// Removes the client addresses, because the packages that a machine installs are private information.
     pub fn without_clients(mut self) -> Self {
         self.found.iter_mut().flat_map(|found| &mut found.requests).for_each(|request| request.client.clear());
@@ -69,7 +69,7 @@ impl Why {
 
 impl Request {
     /// Returns a human-readable description of how the request was served.
-    fn answer(&self) -> String {
+    fn description(&self) -> String {
         match (self.outcome, &self.node) {
             (None, _) => format!("status {}", self.status),
             (Some(Outcome::Miss), _) if matches!(self.status, 404 | 410) => {
@@ -78,13 +78,13 @@ impl Request {
             (Some(Outcome::Miss), _) if self.status >= 400 => {
                 format!("upstream returned an error (status {})", self.status)
             }
-            (Some(outcome), None) => outcome.in_words().into(),
-            (Some(outcome), Some(node)) => outcome.in_words().replace("this node", node),
+            (Some(outcome), None) => outcome.description().into(),
+            (Some(outcome), Some(node)) => outcome.description().replace("this node", node),
         }
     }
 }
 
-impl Found {
+impl ExplainedFile {
     /// Returns the file name, which is the last segment of the URL's path.
     pub fn file(&self) -> &str {
         let url = self.now.url.split('?').next().unwrap_or_default();
@@ -124,7 +124,7 @@ impl Found {
             lines.push(("came from", format!("{from} {}{}", ago(request.at), for_client(request))));
         }
         for (i, request) in self.requests.iter().take(LINES_MAX).enumerate() {
-            let how = request.answer();
+            let how = request.description();
             let name = if i == 0 { "requested" } else { "" };
             lines.push((name, format!("{}{}: {how}", ago(request.at), for_client(request))));
         }

@@ -2,22 +2,22 @@
 
 use super::*;
 
-/// Returns a client whose successive DNS lookups yield `answers`, and a counter of those lookups.
-fn resolving(clock: &Clock, answers: &[&[&str]]) -> (Upstreams, Arc<AtomicUsize>) {
-    resolving_and_trusting(clock, answers, Tls::default())
+/// Returns a client whose successive DNS lookups yield `responses`, and a counter of those lookups.
+fn resolving(clock: &Clock, responses: &[&[&str]]) -> (Upstreams, Arc<AtomicUsize>) {
+    resolving_and_trusting(clock, responses, Tls::default())
 }
 
-fn resolving_and_trusting(clock: &Clock, answers: &[&[&str]], tls: Tls) -> (Upstreams, Arc<AtomicUsize>) {
-    let answers: Vec<Vec<IpAddr>> =
-        answers.iter().map(|answer| answer.iter().map(|a| a.parse().unwrap()).collect()).collect();
+fn resolving_and_trusting(clock: &Clock, responses: &[&[&str]], tls: Tls) -> (Upstreams, Arc<AtomicUsize>) {
+    let responses: Vec<Vec<IpAddr>> =
+        responses.iter().map(|response| response.iter().map(|a| a.parse().unwrap()).collect()).collect();
     let count = Arc::new(AtomicUsize::new(0));
     let asked = count.clone();
-    let system = Arc::new(move |_: &str| Ok(answers[asked.fetch_add(1, Ordering::SeqCst)].clone()));
+    let system = Arc::new(move |_: &str| Ok(responses[asked.fetch_add(1, Ordering::SeqCst)].clone()));
     let allow = ["127.0.0.1/32", "127.0.0.3/32", "::1/128"]
         .map(|net| AllowedDestination { net: net.parse().unwrap(), port: None });
     let config = config::Upstream { allow: allow.into(), ..config(None) };
     let resolver = HostResolver::with_system(system, clock.clone());
-    (Upstreams::with(&config, Own { port: 1, addresses: Vec::new() }, resolver, tls, clock.clone()), count)
+    (Upstreams::with(&config, ListenAddress { port: 1, addresses: Vec::new() }, resolver, tls, clock.clone()), count)
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,8 +30,8 @@ async fn unresponsive_address_delays_only_first_request() {
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     for seconds in [5, 0] {
         let start = tokio::time::Instant::now();
-        let answer = client.fetch(get(url.clone())).await.unwrap();
-        assert_eq!((answer.via, start.elapsed().as_secs()), (Hop::Direct(origin.address), seconds));
+        let response = client.fetch(get(url.clone())).await.unwrap();
+        assert_eq!((response.via, start.elapsed().as_secs()), (Hop::Direct(origin.address), seconds));
         assert!(client.down(&url).is_none());
     }
 }
@@ -42,8 +42,8 @@ async fn stalled_tls_handshake_falls_back_to_another_address() {
     let origin = Origin::start(vec![vec![tls, Say(OK)]]).await;
     let port = origin.address.port();
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
-    let answers: [&[&str]; 1] = [&["127.0.0.3", "127.0.0.1"]];
-    let (client, _) = resolving_and_trusting(&Clock::manual(Timestamp(0)), &answers, Tls::trusting(roots));
+    let responses: [&[&str]; 1] = [&["127.0.0.3", "127.0.0.1"]];
+    let (client, _) = resolving_and_trusting(&Clock::manual(Timestamp(0)), &responses, Tls::trusting(roots));
     let url = Url::parse(&format!("https://mirror.example.org:{port}/")).unwrap();
     assert_eq!(client.fetch(get(url.clone())).await.unwrap().via, Hop::Direct(origin.address));
     assert!(client.down(&url).is_none());
@@ -75,7 +75,7 @@ async fn forbidden_destinations_are_never_dialled() {
     let origin = Origin::start(vec![]).await;
     let port = origin.address.port();
     let forbid = |allow| {
-        let own = Own { port: 1, addresses: Vec::new() };
+        let own = ListenAddress { port: 1, addresses: Vec::new() };
         Upstreams::new(&config::Upstream { allow, ..config(None) }, own, Clock::system())
     };
     let other_port = AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: Some(port ^ 1) };
@@ -85,12 +85,12 @@ async fn forbidden_destinations_are_never_dialled() {
     {
         let url = Url::parse(&format!("http://{host}:{port}/")).unwrap();
         let fault = client.send(get(url.clone())).await.err().unwrap();
-        assert_eq!((fault.whose, fault.label()), (Whose::Client, "destination-forbidden"), "{host}");
-        assert!(client.tunnel(url.host(), port, &HeaderMap::new(), PATIENCE.connect).await.is_err());
+        assert_eq!((fault.error_source, fault.label()), (ErrorSource::Client, "destination-forbidden"), "{host}");
+        assert!(client.tunnel(url.host(), port, &HeaderMap::new(), TIMEOUT.connect).await.is_err());
         assert!(client.down(&url).is_none());
     }
     // This node itself stays forbidden even where the address is permitted.
-    let own = Own { port, addresses: Vec::new() };
+    let own = ListenAddress { port, addresses: Vec::new() };
     let itself = Upstreams::new(&config(None), own, Clock::system());
     assert_eq!(itself.send(get(origin.url("/"))).await.err().unwrap().label(), "destination-forbidden");
     assert_eq!(origin.accepted(), 0);
@@ -118,10 +118,10 @@ async fn only_permitted_addresses_of_a_host_are_dialled() {
     let inner = Unvisited::listen(port);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     // In the second case, nothing listens on `::1`, so the next permitted address is tried immediately.
-    for answer in [&["127.0.0.2", "127.0.0.1"][..], &["::1", "127.0.0.2", "127.0.0.1"]] {
-        let (client, asked) = resolving(&Clock::manual(Timestamp(0)), &[answer]);
-        let answer = client.send(get(url.clone())).await.unwrap();
-        assert_eq!((answer.via, asked.load(Ordering::SeqCst)), (Hop::Direct(origin.address), 1));
+    for response in [&["127.0.0.2", "127.0.0.1"][..], &["::1", "127.0.0.2", "127.0.0.1"]] {
+        let (client, asked) = resolving(&Clock::manual(Timestamp(0)), &[response]);
+        let response = client.send(get(url.clone())).await.unwrap();
+        assert_eq!((response.via, asked.load(Ordering::SeqCst)), (Hop::Direct(origin.address), 1));
     }
     let (client, _) = resolving(&Clock::manual(Timestamp(0)), &[&["127.0.0.2", "127.0.0.4"]]);
     assert_eq!(client.send(get(url)).await.err().unwrap().label(), "destination-forbidden");

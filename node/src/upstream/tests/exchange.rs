@@ -4,24 +4,24 @@ use super::*;
 
 #[tokio::test]
 async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
-    let answer = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok";
+    let response = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok";
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 9\r\n\r\n2\r\nok\r\n0\r\n\r\n";
-    let origin = Origin::start(vec![vec![Say(answer), Say(chunked), Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(response), Say(chunked), Say(OK)]]).await;
     let client = client();
     let mut request = get(origin.url("/a?b"));
-    request.fields.insert("connection", "close, x-mine".parse().unwrap());
-    request.fields.insert("x-mine", "1".parse().unwrap());
-    request.fields.insert("host", "elsewhere.example.org".parse().unwrap());
-    request.fields.insert("expect", "100-continue".parse().unwrap());
-    request.fields.insert(USER_AGENT, "test".parse().unwrap());
-    let answer = client.send(request).await.unwrap();
-    assert_eq!(answer.body.length(), Some(2));
-    assert_eq!(answer.via, Hop::Direct(origin.address));
-    assert!(answer.fields.get("x-end").is_some() && answer.fields.get("x-hop").is_none());
-    assert_eq!(read(answer).await.unwrap(), "ok");
-    let answer = client.send(get(origin.url("/"))).await.unwrap();
-    assert!(answer.fields.is_empty() && answer.body.length().is_none());
-    assert_eq!(read(answer).await.unwrap(), "ok");
+    request.headers.insert("connection", "close, x-mine".parse().unwrap());
+    request.headers.insert("x-mine", "1".parse().unwrap());
+    request.headers.insert("host", "elsewhere.example.org".parse().unwrap());
+    request.headers.insert("expect", "100-continue".parse().unwrap());
+    request.headers.insert(USER_AGENT, "test".parse().unwrap());
+    let response = client.send(request).await.unwrap();
+    assert_eq!(response.body.length(), Some(2));
+    assert_eq!(response.via, Hop::Direct(origin.address));
+    assert!(response.headers.get("x-end").is_some() && response.headers.get("x-hop").is_none());
+    assert_eq!(read(response).await.unwrap(), "ok");
+    let response = client.send(get(origin.url("/"))).await.unwrap();
+    assert!(response.headers.is_empty() && response.body.length().is_none());
+    assert_eq!(read(response).await.unwrap(), "ok");
     assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(origin.accepted(), 1);
     let expected = format!("GET /a?b HTTP/1.1\r\nHost: {}\r\nUser-Agent: test\r\n\r\n", origin.address);
@@ -30,8 +30,8 @@ async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
 
 #[tokio::test]
 async fn every_response_starts_with_a_small_piece() {
-    let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n{}", "x".repeat(1_000_000)).leak();
-    let origin = Origin::start(vec![vec![Say(answer); 3]]).await;
+    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n{}", "x".repeat(1_000_000)).leak();
+    let origin = Origin::start(vec![vec![Say(response); 3]]).await;
     let client = client();
     for _ in 0..3 {
         let mut body = client.send(get(origin.url("/"))).await.unwrap().body;
@@ -50,10 +50,10 @@ async fn connection_is_pooled_after_last_byte_or_empty_body() {
     let head = "HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n";
     let origin = Origin::start(vec![vec![Say(OK), Say(head), Say("HTTP/1.1 204 No\r\n\r\n"), Say(OK)]]).await;
     let client = client();
-    let mut answer = client.send(get(origin.url("/"))).await.unwrap();
-    assert_eq!(answer.body.chunk().await.unwrap().unwrap(), "ok");
+    let mut response = client.send(get(origin.url("/"))).await.unwrap();
+    assert_eq!(response.body.chunk().await.unwrap().unwrap(), "ok");
     let second = client.send(Request { method: Method::HEAD, ..get(origin.url("/")) }).await.unwrap();
-    assert_eq!(second.fields[CONTENT_LENGTH], "1000");
+    assert_eq!(second.headers[CONTENT_LENGTH], "1000");
     assert!(second.body.is_end_stream());
     let third = client.send(get(origin.url("/"))).await.unwrap();
     assert_eq!(third.status, StatusCode::NO_CONTENT);
@@ -152,9 +152,9 @@ async fn broken_body_keeps_failing_and_connection_is_not_reused() {
     let surplus = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
     let origin = Origin::start(vec![vec![Say(short)], vec![Say(surplus), Hang], vec![Say(OK)]]).await;
     let client = client();
-    let mut answer = client.send(get(origin.url("/"))).await.unwrap();
-    while answer.body.chunk().await.is_ok() {}
-    assert!(answer.body.chunk().await.is_err());
+    let mut response = client.send(get(origin.url("/"))).await.unwrap();
+    while response.body.chunk().await.is_ok() {}
+    assert!(response.body.chunk().await.is_err());
     // Bytes after the end of a response must not be used as the next response.
     assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
@@ -191,12 +191,12 @@ async fn missing_headers_and_stalled_body_time_out() {
         Origin::start(vec![vec![Hang], vec![Say("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Hang]]).await;
     let client = client();
     let fault = client.send(get(origin.url("/"))).await.err().unwrap();
-    assert_eq!(fault.cause, Cause::NoAnswer { host: "127.0.0.1".into(), waited_ms: 20_000 });
-    let mut answer = client.send(get(origin.url("/"))).await.unwrap();
-    assert_eq!(answer.body.chunk().await.unwrap().unwrap(), "abc");
-    let fault = answer.body.chunk().await.unwrap_err();
+    assert_eq!(fault.cause, Cause::NoResponse { host: "127.0.0.1".into(), waited_ms: 20_000 });
+    let mut response = client.send(get(origin.url("/"))).await.unwrap();
+    assert_eq!(response.body.chunk().await.unwrap().unwrap(), "abc");
+    let fault = response.body.chunk().await.unwrap_err();
     assert_eq!(fault.cause, Cause::Stalled { host: "127.0.0.1".into(), waited_ms: 20_000 });
-    assert_eq!(answer.body.chunk().await.unwrap_err(), fault);
+    assert_eq!(response.body.chunk().await.unwrap_err(), fault);
 }
 
 #[tokio::test(start_paused = true)]
@@ -207,7 +207,7 @@ async fn trickling_body_does_not_time_out() {
 }
 
 /// A body that a test sends piece by piece.
-fn piecewise() -> (mpsc::Sender<Result<&'static str, &'static str>>, OutBody) {
+fn piecewise() -> (mpsc::Sender<Result<&'static str, &'static str>>, RequestBody) {
     let (pieces, receiver) = mpsc::channel(1);
     let stream = futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<_>| async move {
         let piece: Result<&'static str, &'static str> = receiver.recv().await?;
@@ -225,7 +225,7 @@ async fn progressing_upload_extends_response_timeout() {
     let sent = tasks::spawn("send", async move { sending.send(request).await });
     for piece in ["one", "two", "three"] {
         pieces.send(Ok(piece)).await.unwrap();
-        tokio::time::sleep(PATIENCE.head * 2 / 3).await;
+        tokio::time::sleep(TIMEOUT.head * 2 / 3).await;
     }
     drop(pieces);
     assert_eq!(sent.await.unwrap().unwrap().status, StatusCode::OK);
@@ -240,7 +240,7 @@ async fn upload_keeps_length_and_interruption_is_blamed_on_client() {
     let client = client();
     let (pieces, body) = piecewise();
     let mut request = Request { method: Method::POST, body: Some(body), ..get(origin.url("/")) };
-    request.fields.insert(CONTENT_LENGTH, "3".parse().unwrap());
+    request.headers.insert(CONTENT_LENGTH, "3".parse().unwrap());
     pieces.send(Ok("one")).await.unwrap();
     drop(pieces);
     assert!(client.send(request).await.is_ok());
@@ -249,15 +249,15 @@ async fn upload_keeps_length_and_interruption_is_blamed_on_client() {
     pieces.send(Err("the client left")).await.unwrap();
     let request = Request { method: Method::POST, body: Some(body), ..get(origin.url("/")) };
     let fault = client.send(request).await.err().unwrap();
-    assert_eq!((fault.whose, fault.label()), (Whose::Client, "bad-request"));
+    assert_eq!((fault.error_source, fault.label()), (ErrorSource::Client, "bad-request"));
     assert!(client.down(&origin.url("/")).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn rate_limit_delays_reader_without_stall_timeout() {
     let body = "x".repeat(100_000);
-    let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n{body}").leak();
-    let origin = Origin::start(vec![vec![Say(answer)]]).await;
+    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n{body}").leak();
+    let origin = Origin::start(vec![vec![Say(response)]]).await;
     let client = client_of(&config::Upstream { rate_limit: Some(1000), ..config(None) });
     let start = tokio::time::Instant::now();
     assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), body);
@@ -268,7 +268,7 @@ async fn rate_limit_delays_reader_without_stall_timeout() {
 #[tokio::test]
 async fn response_is_readable_through_body_trait() {
     let origin = Origin::start(vec![vec![Say(OK)]]).await;
-    let answer = client().send(get(origin.url("/"))).await.unwrap();
-    assert_eq!(answer.body.size_hint().exact(), Some(2));
-    assert_eq!(answer.body.collect().await.unwrap().to_bytes(), "ok");
+    let response = client().send(get(origin.url("/"))).await.unwrap();
+    assert_eq!(response.body.size_hint().exact(), Some(2));
+    assert_eq!(response.body.collect().await.unwrap().to_bytes(), "ok");
 }

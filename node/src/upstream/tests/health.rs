@@ -6,14 +6,14 @@ use super::*;
 async fn unresponsive_host_is_down_until_probe_succeeds() {
     let found = Say("HTTP/1.1 404 Not Found\r\n\r\n");
     let origin = Origin::start(vec![vec![Hang], vec![Hang], vec![Hang], vec![Hang], vec![found]]).await;
-    let own = Own { port: 1, addresses: Vec::new() };
+    let own = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
     let client = Upstreams::new(&config(None), own, clock.clone());
     // Timeouts on a single path do not mark the host as down.
     for (path, is_down) in [("/slow", false), ("/slow", false), ("/dir/file", true)] {
         let mut request = get(origin.url(path));
-        request.fields.insert(USER_AGENT, "test".parse().unwrap());
-        request.fields.insert(AUTHORIZATION, "Basic dTpw".parse().unwrap());
+        request.headers.insert(USER_AGENT, "test".parse().unwrap());
+        request.headers.insert(AUTHORIZATION, "Basic dTpw".parse().unwrap());
         assert_eq!(client.fetch(request).await.err().unwrap().label(), "no-answer");
         assert_eq!(client.down(&origin.url("/other")).map(|fault| fault.label()), is_down.then_some("no-answer"));
     }
@@ -33,7 +33,7 @@ async fn probes_of_down_host_back_off_exponentially() {
     let origin = Origin::start(vec![vec![Reset]; 8]).await;
     let unreached = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
     let (client, start) = (client(), tokio::time::Instant::now());
-    client.remember_failure(&origin.url("/"), HeaderMap::new(), &unreached);
+    client.record_failure(&origin.url("/"), HeaderMap::new(), &unreached);
     // The interval doubles up to 30 seconds, plus up to 25% jitter.
     for (probes, earliest) in [1, 3, 7, 15, 31, 61, 91].into_iter().enumerate() {
         while origin.accepted() <= probes {
@@ -50,7 +50,7 @@ async fn retry_after_marks_url_busy_until_next_success() {
     let plain = "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n";
     let origin = Origin::start(vec![vec![Say(plain), Say(busy), Say(OK)]]).await;
     let clock = Clock::manual(Timestamp(0));
-    let client = Upstreams::new(&config(None), Own { port: 1, addresses: Vec::new() }, clock.clone());
+    let client = Upstreams::new(&config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     client.fetch(get(origin.url("/"))).await.unwrap();
     assert!(client.down(&origin.url("/")).is_none());
     client.fetch(get(origin.url("/"))).await.unwrap();
@@ -85,13 +85,13 @@ async fn reachability_is_rechecked_after_record_expires() {
     let found = Say("HTTP/1.1 404 Not Found\r\n\r\n");
     let origin = Origin::start(vec![vec![found.clone()], vec![found]]).await;
     let clock = Clock::manual(Timestamp(0));
-    let client = Upstreams::new(&config(None), Own { port: 1, addresses: Vec::new() }, clock.clone());
+    let client = Upstreams::new(&config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
     for (passed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
         clock.advance(minutes(passed));
         assert!(client.reaches(&origin.url("/")).await);
         // `reaches` can return before the response arrives, so wait for the record.
-        let host = (About::Host, origin.address.to_string());
+        let host = (RecordKind::Host, origin.address.to_string());
         while client.0.records.get(&host).is_none_or(|record| record.since != Timestamp(0) + minutes(last_tried)) {
             tokio::task::yield_now().await;
         }

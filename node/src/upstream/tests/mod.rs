@@ -106,10 +106,10 @@ async fn play(
                 // The handshake fails if the client rejects the certificate.
                 let Ok(mut stream) = acceptor.accept(stream).await else { return };
                 for step in &script[index + 1..] {
-                    let Say(answer) = step else { panic!("only answers in TLS") };
+                    let Say(response) = step else { panic!("only answers in TLS") };
                     let Some(request) = read_request(&mut stream).await else { return };
                     log.lock().push(request);
-                    stream.write_all(answer.as_bytes()).await.unwrap();
+                    stream.write_all(response.as_bytes()).await.unwrap();
                 }
                 let _ = stream.shutdown().await;
                 return;
@@ -132,7 +132,7 @@ async fn play(
                 let Some(request) = read_request(&mut stream).await else { return };
                 log.lock().push(request);
                 match step {
-                    Say(answer) => stream.write_all(answer.as_bytes()).await.unwrap(),
+                    Say(response) => stream.write_all(response.as_bytes()).await.unwrap(),
                     _ => {
                         let _ = stream.read_u8().await;
                     }
@@ -172,7 +172,7 @@ fn config(parent: Option<ParentProxy>) -> config::Upstream {
 }
 
 fn client_of(config: &config::Upstream) -> Upstreams {
-    let own = Own { port: 1, addresses: Vec::new() };
+    let own = ListenAddress { port: 1, addresses: Vec::new() };
     Upstreams::new(config, own, Clock::manual(Timestamp(1_000_000)))
 }
 
@@ -180,16 +180,16 @@ fn client() -> Upstreams {
     client_of(&config(None))
 }
 
-const PATIENCE: Patience =
-    Patience { connect: Duration::from_secs(20), head: Duration::from_secs(20), stall: Duration::from_secs(20) };
+const TIMEOUT: Timeouts =
+    Timeouts { connect: Duration::from_secs(20), head: Duration::from_secs(20), stall: Duration::from_secs(20) };
 
 fn get(url: Url) -> Request {
-    Request { method: Method::GET, url, fields: HeaderMap::new(), body: None, patience: PATIENCE }
+    Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: TIMEOUT }
 }
 
-async fn read(mut answer: Answer) -> Result<String, Fault> {
+async fn read(mut response: UpstreamResponse) -> Result<String, Fault> {
     let mut all = Vec::new();
-    while let Some(chunk) = answer.body.chunk().await? {
+    while let Some(chunk) = response.body.chunk().await? {
         all.extend_from_slice(&chunk);
     }
     Ok(String::from_utf8(all).unwrap())
@@ -198,9 +198,9 @@ async fn read(mut answer: Answer) -> Result<String, Fault> {
 /// Sends a GET to a scripted server. Returns the status and body, or the label of the fault.
 async fn outcome(steps: &[Step]) -> Result<(u16, String), &'static str> {
     let origin = Origin::start(vec![steps.to_vec()]).await;
-    let answer = client().send(get(origin.url("/"))).await.map_err(|fault| fault.label())?;
-    let status = answer.status.as_u16();
-    Ok((status, read(answer).await.map_err(|fault| fault.label())?))
+    let response = client().send(get(origin.url("/"))).await.map_err(|fault| fault.label())?;
+    let status = response.status.as_u16();
+    Ok((status, read(response).await.map_err(|fault| fault.label())?))
 }
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
@@ -239,7 +239,7 @@ fn served(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Step {
 }
 
 fn trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'static>>) -> Upstreams {
-    let own = Own { port: 1, addresses: Vec::new() };
+    let own = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
     Upstreams::with(config, own, HostResolver::new(clock.clone()), Tls::trusting(certificates), clock)
 }

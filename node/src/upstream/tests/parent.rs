@@ -8,9 +8,9 @@ async fn plain_http_goes_through_the_parent_in_absolute_form_on_one_connection()
     let parent = Origin::start(vec![vec![Say(OK), Say(OK), Say(denied)]]).await;
     let client = client_of(&config(parent.as_parent(Some("user:pass"))));
     for host in ["a.example.org", "b.example.org"] {
-        let answer = client.send(get(Url::parse(&format!("http://{host}/x?y")).unwrap())).await.unwrap();
-        assert_eq!(answer.via, Hop::Parent("127.0.0.1".into()));
-        assert_eq!(read(answer).await.unwrap(), "ok");
+        let response = client.send(get(Url::parse(&format!("http://{host}/x?y")).unwrap())).await.unwrap();
+        assert_eq!(response.via, Hop::Parent("127.0.0.1".into()));
+        assert_eq!(read(response).await.unwrap(), "ok");
     }
     assert_eq!(
         parent.requests()[0],
@@ -28,8 +28,8 @@ async fn url_denied_by_parent_is_not_retried() {
     let denied = "HTTP/1.1 403 Forbidden\r\nX-Squid-Error: ERR_ACCESS_DENIED 0\r\nContent-Length: 0\r\n\r\n";
     let parent = Origin::start(vec![vec![Say(denied)]]).await;
     let client = client_of(&config(parent.as_parent(None)));
-    let answer = client.send(get(Url::parse("http://a.example.org/x").unwrap())).await.unwrap();
-    assert_eq!((answer.status, parent.accepted(), parent.requests().len()), (StatusCode::FORBIDDEN, 1, 1));
+    let response = client.send(get(Url::parse("http://a.example.org/x").unwrap())).await.unwrap();
+    assert_eq!((response.status, parent.accepted(), parent.requests().len()), (StatusCode::FORBIDDEN, 1, 1));
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn an_unreachable_parent_is_remembered_for_all_hosts_behind_it() {
     assert!(client.down(&url("a")).is_some() && client.down(&url("b")).is_some());
     let parent = ParentProxy { host: "nowhere.invalid".into(), port: 3128, credentials: None, is_tls: false };
     let fault = client_of(&config(Some(parent)))
-        .tunnel("example.org", 443, &HeaderMap::new(), PATIENCE.connect)
+        .tunnel("example.org", 443, &HeaderMap::new(), TIMEOUT.connect)
         .await
         .unwrap_err();
     assert!(fault.label() == "name-not-found" && fault.to_string().contains("the parent proxy nowhere"), "{fault}");
@@ -70,17 +70,17 @@ async fn tunnel_through_parent_relays_data_or_reports_refusal() {
     ])
     .await;
     let client = client_of(&config(parent.as_parent(None)));
-    let (mut stream, _) = client.tunnel("example.org", 443, &HeaderMap::new(), PATIENCE.connect).await.unwrap();
+    let (mut stream, _) = client.tunnel("example.org", 443, &HeaderMap::new(), TIMEOUT.connect).await.unwrap();
     let mut all = String::new();
     stream.read_to_string(&mut all).await.unwrap();
     assert_eq!(all, "hello");
     assert_eq!(parent.requests()[0], "CONNECT example.org:443 HTTP/1.1\r\nHost: example.org:443\r\n\r\n");
     assert_eq!(
-        client.tunnel("example.org", 443, &HeaderMap::new(), PATIENCE.connect).await.unwrap_err().label(),
+        client.tunnel("example.org", 443, &HeaderMap::new(), TIMEOUT.connect).await.unwrap_err().label(),
         "parent-proxy"
     );
     assert_eq!(
-        client.tunnel("127.2", 443, &HeaderMap::new(), PATIENCE.connect).await.unwrap_err().label(),
+        client.tunnel("127.2", 443, &HeaderMap::new(), TIMEOUT.connect).await.unwrap_err().label(),
         "destination-forbidden"
     );
 }
@@ -90,8 +90,8 @@ async fn https_through_the_parent_is_a_tunnel_with_tls_to_the_server() {
     let (tls, roots) = identity("secure.example.org", (2000, 2100));
     let parent = Origin::start(vec![vec![Say("HTTP/1.1 200 OK\r\n\r\n"), tls, Say(OK)]]).await;
     let client = trusting(&config(parent.as_parent(Some("u:p"))), roots);
-    let answer = client.send(get(Url::parse("https://secure.example.org/a").unwrap())).await.unwrap();
-    assert_eq!(read(answer).await.unwrap(), "ok");
+    let response = client.send(get(Url::parse("https://secure.example.org/a").unwrap())).await.unwrap();
+    assert_eq!(read(response).await.unwrap(), "ok");
     let requests = parent.requests();
     assert!(requests[0].starts_with("CONNECT secure.example.org:443 HTTP/1.1\r\n") && requests[0].contains("dTpw"));
     assert_eq!(requests[1], "GET /a HTTP/1.1\r\nHost: secure.example.org\r\n\r\n");

@@ -8,15 +8,15 @@ async fn redirects_are_followed_only_to_permitted_destinations() {
     let to_secret = format!("HTTP/1.1 302 Found\r\nLocation: {}\r\nContent-Length: 4\r\n\r\naway", secret.url("/"));
     let relative = "HTTP/1.1 301 Moved\r\nLocation: ../b?c\r\nContent-Length: 5\r\n\r\nmoved";
     let origin = Origin::start(vec![vec![Say(relative), Say(OK), Say(to_secret.leak())]]).await;
-    let itself = Own { port: secret.address.port(), addresses: Vec::new() };
+    let itself = ListenAddress { port: secret.address.port(), addresses: Vec::new() };
     let client = Upstreams::new(&config(None), itself, Clock::manual(Timestamp(0)));
-    let answer = client.fetch(get(origin.url("/x/y/a"))).await.unwrap();
-    assert_eq!(answer.url, origin.url("/x/b?c"));
-    assert_eq!(read(answer).await.unwrap(), "ok");
+    let response = client.fetch(get(origin.url("/x/y/a"))).await.unwrap();
+    assert_eq!(response.url, origin.url("/x/b?c"));
+    assert_eq!(read(response).await.unwrap(), "ok");
     // A redirect to a blocked destination is passed to the client, which may be allowed to follow it.
-    let answer = client.fetch(get(origin.url("/"))).await.unwrap();
-    assert!(answer.status == StatusCode::FOUND && answer.fields[LOCATION] == secret.url("/").to_string());
-    assert_eq!(read(answer).await.unwrap(), "away");
+    let response = client.fetch(get(origin.url("/"))).await.unwrap();
+    assert!(response.status == StatusCode::FOUND && response.headers[LOCATION] == secret.url("/").to_string());
+    assert_eq!(read(response).await.unwrap(), "away");
     assert_eq!((origin.accepted(), secret.accepted()), (1, 0));
 }
 
@@ -46,8 +46,8 @@ async fn redirect_to_untrusted_server_is_passed_to_client() {
     let away = format!("HTTP/1.1 301 Moved\r\nLocation: {place}\r\nContent-Length: 0\r\n\r\n").leak();
     let origin = Origin::start(vec![vec![Say(away)]]).await;
     let client = trusting(&config(None), others);
-    let answer = client.fetch(get(origin.url("/a"))).await.unwrap();
-    assert!(answer.status.as_u16() == 301 && answer.fields[LOCATION] == place);
+    let response = client.fetch(get(origin.url("/a"))).await.unwrap();
+    assert!(response.status.as_u16() == 301 && response.headers[LOCATION] == place);
 }
 
 #[tokio::test]
@@ -57,8 +57,8 @@ async fn credentials_are_not_sent_to_another_server_after_redirect() {
     let same = "HTTP/1.1 307 Here\r\nLocation: /same\r\nContent-Length: 0\r\n\r\n";
     let first = Origin::start(vec![vec![Say(same), Say(away)]]).await;
     let mut request = get(first.url("/"));
-    request.fields.insert(AUTHORIZATION, "Basic dTpw".parse().unwrap());
-    request.fields.insert(IF_NONE_MATCH, "\"v\"".parse().unwrap());
+    request.headers.insert(AUTHORIZATION, "Basic dTpw".parse().unwrap());
+    request.headers.insert(IF_NONE_MATCH, "\"v\"".parse().unwrap());
     client().fetch(request).await.unwrap();
     assert!(first.requests()[1].contains("Authorization"));
     assert!(!second.requests()[0].contains("Authorization") && second.requests()[0].contains("If-None-Match"));

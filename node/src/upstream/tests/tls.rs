@@ -64,7 +64,7 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         (served(&certificate, &key), vec![certificate.der().clone()])
     };
     let others = identity(HOST, YEARS).1;
-    for ((tls, certificate), is_trusted, said) in [
+    for ((tls, certificate), is_trusted, output) in [
         (own(HOST, YEARS, true), true, ""),
         (own(HOST, YEARS, false), true, ""),
         (own("other.example.org", YEARS, true), true, "no subjectAltName"),
@@ -75,6 +75,6 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         let client = trusting(&config(None), if is_trusted { certificate } else { others.clone() });
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
         let fault = client.send(get(url)).await.err().map(|fault| fault.to_string()).unwrap_or_default();
-        assert!(fault.contains(said) && fault.is_empty() == said.is_empty(), "{said}: {fault}");
+        assert!(fault.contains(output) && fault.is_empty() == output.is_empty(), "{output}: {fault}");
     }
 }

@@ -1,0 +1,103 @@
+//! Hints for common command-line mistakes: subcommands from other programs, and curly quotes.
+
+use clap::builder::StyledStr;
+use clap::error::{ContextKind, ContextValue};
+
+/// Subcommands that users know from other programs, each with a hint that names the imirror equivalent.
+const FOREIGN_SUBCOMMANDS: [(&[&str], &str); 12] = [
+    (
+        &["upgrade", "update", "self-update"],
+        "to upgrade, run the install command again or install a newer package; both keep the configuration, identity and cache",
+    ),
+    (
+        &["start", "enable"],
+        "`systemctl start imirror` starts the service, and `imirror run` starts a node in the foreground",
+    ),
+    (
+        &["stop", "quit", "shutdown", "disable"],
+        "`systemctl stop imirror` stops the service, and Ctrl-C stops a node in the foreground; run `imirror \
+         drain` first to copy its files to other nodes",
+    ),
+    (
+        &["restart", "reload"],
+        "`systemctl restart imirror` restarts the service, and `systemctl reload imirror` reopens its log",
+    ),
+    (
+        &["log", "logs", "journal"],
+        "`journalctl -u imirror` shows the log, and `imirror why NAME` explains how a package was served",
+    ),
+    (&["peer", "peers", "node", "members", "cluster"], "`imirror nodes` shows the nodes of the site"),
+    (
+        &["list", "ls", "search", "find"],
+        "`imirror why NAME` shows which nodes have a package, and `imirror status` summarises the cache",
+    ),
+    (
+        &["clean", "clear", "flush", "delete"],
+        "`imirror purge URL` removes a file from the cache, and `imirror purge --repo URL` removes everything under a URL",
+    ),
+    (&["remove"], "`imirror purge URL` removes a file from the cache, and `imirror uninstall` removes the service"),
+    (
+        &["setup", "set-up"],
+        "`curl -fsS --connect-timeout 5 http://NODE:3142/-/setup | sudo sh` sets up a client, and `imirror install` installs a node",
+    ),
+    (
+        &["version", "about"],
+        "`imirror status` shows the version of the running node, and the option -V shows the version of this binary",
+    ),
+    (&["info", "show", "stats"], "`imirror status` shows cache usage, hit rates and current problems"),
+];
+
+/// Typographic quotes, as pasted from word processors and web pages. Shells and TOML do not treat them as quotes.
+const CURLY_QUOTES: [char; 7] = ['“', '”', '„', '‟', '‘', '’', '‚'];
+
+/// Adds a hint to a clap error if the unknown subcommand is one of `FOREIGN_SUBCOMMANDS`.
+pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
+    let typed = match error.get(ContextKind::InvalidSubcommand) {
+        Some(ContextValue::String(typed)) => typed.to_lowercase(),
+        _ => return error,
+    };
+    if let Some((_, instead)) = FOREIGN_SUBCOMMANDS.iter().find(|(words, _)| words.contains(&typed.as_str())) {
+        // Remove clap's own suggestion, because the subcommand with a similar spelling does something else.
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(*instead)]));
+    }
+    error
+}
+
+/// Returns a hint to print after an error if one of the arguments contains curly quotes.
+pub(super) fn curly_quote_hint(mut words: impl Iterator<Item = String>) -> Option<String> {
+    let word = words.find(|word| word.contains(CURLY_QUOTES))?;
+    Some(format!("{word} has curly quotes, which the shell does not treat as quotes. Use \" or ' instead."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Arguments;
+    use super::*;
+    use clap::{CommandFactory, Parser};
+
+    #[test]
+    fn subcommands_of_other_programs_get_a_hint() {
+        let subcommands: Vec<String> =
+            Arguments::command().get_subcommands().map(|subcommand| subcommand.get_name().into()).collect();
+        for (word, instead) in
+            FOREIGN_SUBCOMMANDS.iter().flat_map(|(words, instead)| words.iter().map(move |word| (word, instead)))
+        {
+            assert!(!subcommands.iter().any(|subcommand| subcommand == word), "{word} is a verb");
+            let output = with_hint(Arguments::try_parse_from(["imirror", word]).unwrap_err()).to_string();
+            assert!(output.contains(&format!("tip: {instead}")) && !output.contains("similar"), "{output}");
+            for named in instead.split("`imirror ").skip(1).map(|rest| rest.split([' ', '`']).next().unwrap()) {
+                assert!(subcommands.iter().any(|subcommand| subcommand == named), "{word}: there is no {named}");
+            }
+        }
+        let output = with_hint(Arguments::try_parse_from(["imirror", "stauts"]).unwrap_err()).to_string();
+        assert!(output.contains("a similar subcommand exists: 'status'"), "{output}");
+    }
+
+    #[test]
+    fn curly_quotes_are_pointed_out() {
+        let said = |line: &str| curly_quote_hint(line.split(' ').map(ToOwned::to_owned));
+        assert!(said("purge “http://example.org/a”").unwrap().starts_with("“http://example.org/a” has curly quotes"));
+        assert_eq!(said("purge \"http://example.org/a\""), None);
+    }
+}

@@ -1,0 +1,265 @@
+//! Lets the service take over the cache and the site membership of a node that a user has run manually.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use rustix::net::UCred;
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::{Signal, kill_process};
+
+use super::machine::{self, User};
+use crate::cli::screen::bytes;
+use crate::os::disk;
+
+/// The service's state and cache directories, each with its counterpart relative to a user's home directory.
+const DIRS: [(&str, &str); 2] =
+    [("/var/lib/imirror", ".local/state/imirror"), ("/var/cache/imirror", ".cache/imirror")];
+
+/// The subdirectory that holds the previous contents of each service directory until the takeover has succeeded.
+const BACKUP_DIR: &str = ".before";
+
+/// How long to wait for a node to exit after SIGTERM. The node first gives its clients ten seconds to finish.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns the name of an unprivileged user whose node is running on this machine, if there is one.
+pub(in crate::cli) fn user_of_running_node() -> Option<String> {
+    let sessions = fs::read_dir("/run/user").into_iter().flatten().flatten();
+    let users = sessions.filter_map(|session| User::look_up(session.file_name().to_str()?));
+    // Also check the calling user, who has no directory in /run/user without a login session, as happens after `su`.
+    users.chain(invoking_user()).filter(|user| user.id != 0).find(|user| process(user).is_some()).map(|user| user.name)
+}
+
+/// Returns the user who ran this program through sudo or doas.
+fn invoking_user() -> Option<User> {
+    ["SUDO_USER", "DOAS_USER"].into_iter().find_map(|name| User::look_up(&std::env::var(name).ok()?))
+}
+
+/// Returns the process credentials of the node that `user` started manually, read from its control socket.
+fn process(user: &User) -> Option<UCred> {
+    let sockets = [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(DIRS[0].1)];
+    let peers = sockets.into_iter().filter_map(|dir| peer(&dir.join("control.sock")));
+    peers.into_iter().find(|peer| peer.uid.as_raw() == user.id)
+}
+
+fn peer(socket: &Path) -> Option<UCred> {
+    socket_peercred(UnixStream::connect(socket).ok()?).ok()
+}
+
+/// Stops a node that root started manually, because it uses the same directories as the service.
+pub(super) fn stop_root_node(socket: &Path) -> anyhow::Result<()> {
+    peer(socket).map_or(Ok(()), |peer| stop_node(&peer, Path::new(DIRS[0].0)))
+}
+
+/// Sends SIGTERM to a node and waits for it to exit, which releases the lock on its state directory.
+fn stop_node(node: &UCred, state: &Path) -> anyhow::Result<()> {
+    kill_process(node.pid, Signal::TERM).context("cannot stop the running node")?;
+    let state = File::open(state).with_context(|| format!("cannot open {}", state.display()))?;
+    for _ in 0..TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+        if !matches!(state.try_lock(), Err(TryLockError::WouldBlock)) {
+            return Ok(());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    bail!("the running node did not stop. Stop process {} and try again.", node.pid)
+}
+
+/// A user who has run a node manually, and whose files the service can take over.
+pub(super) struct UserNode(User);
+
+impl UserNode {
+    /// Finds the node that the user `name` has run.
+    ///
+    /// # Errors
+    /// Fails if the user does not exist or has never run a node.
+    pub(super) fn of(name: &str) -> anyhow::Result<Self> {
+        let user = User::look_up(name).with_context(|| format!("there is no user `{name}` on this machine"))?;
+        let state = user.home.join(DIRS[0].1);
+        // Reject symbolic links, because they could point to files that do not belong to this user.
+        let is_his = fs::symlink_metadata(&state).is_ok_and(|state| state.is_dir() && state.uid() == user.id);
+        if !is_his || !state.join("node.key").exists() {
+            bail!("user {name} has not run a node on this machine: no node was found in {}", state.display());
+        }
+        Ok(Self(user))
+    }
+
+    /// Finds the node of the user who started the installation, or else that of a user whose node is running.
+    pub(super) fn find() -> Option<Self> {
+        let users = invoking_user().map(|user| user.name).into_iter().chain(user_of_running_node());
+        users.into_iter().find_map(|name| Self::of(&name).ok())
+    }
+
+    pub(super) fn user(&self) -> &str {
+        &self.0.name
+    }
+
+    /// Prompts on the terminal for confirmation of the takeover. Returns `None` if there is no terminal or no input.
+    pub(super) fn confirm_takeover(&self) -> Option<bool> {
+        let mut terminal = File::options().read(true).write(true).open("/dev/tty").ok()?;
+        let user = self.user();
+        let query = format!(
+            "User {user} has run a node on this machine. Should the service take over its cache and site? [Y/n] "
+        );
+        terminal.write_all(query.as_bytes()).ok()?;
+        let mut answer = String::new();
+        BufReader::new(terminal.take(100)).read_line(&mut answer).ok().filter(|length| *length > 0)?;
+        Some(!answer.trim_start().to_lowercase().starts_with('n'))
+    }
+
+    /// Stops the user's node and moves its cache and state to the service, which must not be running. The move can be
+    /// rolled back until [`Takeover::commit`] is called.
+    pub(super) fn hand_over(&self) -> anyhow::Result<Takeover> {
+        let home = &self.0.home;
+        if let Some(node) = process(&self.0) {
+            stop_node(&node, &home.join(DIRS[0].1))?;
+        }
+        let mut takeover = Takeover { user: self.0.clone(), moves: Vec::new() };
+        let moved = DIRS.iter().try_for_each(|(to, _)| takeover.back_up(Path::new(to)));
+        match moved.and_then(|()| {
+            DIRS.iter().try_for_each(|(to, from)| takeover.move_contents(&home.join(from), Path::new(to)))
+        }) {
+            Ok(()) => Ok(takeover),
+            Err(error) => {
+                takeover.roll_back()?;
+                Err(error)
+            }
+        }
+    }
+}
+
+/// A file or directory that was moved during the takeover.
+struct MovedFile {
+    from: PathBuf,
+    to: PathBuf,
+    /// Whether it was copied to another file system, in which case the original still exists.
+    is_copy: bool,
+}
+
+/// A record of the files that a takeover has moved, so that it can be committed or rolled back.
+pub(super) struct Takeover {
+    user: User,
+    moves: Vec<MovedFile>,
+}
+
+impl Takeover {
+    fn back_up(&mut self, dir: &Path) -> anyhow::Result<()> {
+        let backup = dir.join(BACKUP_DIR);
+        // An interrupted installation may have left this directory behind.
+        let _ = fs::remove_dir_all(&backup);
+        let had = entries(dir)?;
+        fs::create_dir_all(&backup).with_context(|| format!("cannot create {}", backup.display()))?;
+        for from in had {
+            let to = backup.join(from.file_name().unwrap_or_default());
+            fs::rename(&from, &to).with_context(|| format!("cannot move {}", from.display()))?;
+            self.moves.push(MovedFile { from, to, is_copy: false });
+        }
+        Ok(())
+    }
+
+    /// Moves the contents of one of the user's directories into `to`. A missing directory counts as empty.
+    fn move_contents(&mut self, dir: &Path, to: &Path) -> anyhow::Result<()> {
+        check_disk_space(dir, to)?;
+        for from in entries(dir)? {
+            let to = to.join(from.file_name().unwrap_or_default());
+            let is_copy = fs::rename(&from, &to).is_err();
+            self.moves.push(MovedFile { from: from.clone(), to: to.clone(), is_copy });
+            if is_copy {
+                machine::copy(&from, &to)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits the takeover by deleting the service's previous files and the user's originals. Returns a message for
+    /// the user.
+    pub(super) fn commit(self) -> String {
+        let copied = self.moves.into_iter().filter(|moved| moved.is_copy).map(|moved| moved.from);
+        let emptied = DIRS.iter().map(|(_, from)| self.user.home.join(from));
+        let backup = DIRS.iter().map(|(to, _)| Path::new(to).join(BACKUP_DIR));
+        copied.chain(emptied).chain(backup).for_each(|path| drop(remove(&path)));
+        let (name, settings) = (&self.user.name, self.user.home.join(".config/imirror"));
+        let settings = match settings.exists() {
+            true => format!(
+                "The configuration in {} no longer applies. To keep it, move it to /etc/imirror.\n",
+                settings.display()
+            ),
+            false => String::new(),
+        };
+        format!("The service took over the cache and site of {name}'s node.\n{settings}")
+    }
+
+    /// Rolls back the takeover by returning all files to their original locations.
+    pub(super) fn roll_back(self) -> anyhow::Result<()> {
+        for MovedFile { from, to, is_copy } in self.moves.into_iter().rev() {
+            let is_back = if is_copy { remove(&to) } else { fs::rename(&to, &from) };
+            is_back.with_context(|| format!("cannot move {} back to {}", to.display(), from.display()))?;
+        }
+        for (to, from) in DIRS {
+            let _ = fs::remove_dir(Path::new(to).join(BACKUP_DIR));
+            let his = self.user.home.join(from);
+            if his.exists() {
+                machine::chown_recursive(&[&his], &self.user.name)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let read = || fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
+    match read() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read.with_context(|| format!("cannot read {}", dir.display())),
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Checks that `to` has enough free space for the contents of `from`. Space is needed only if they are on different
+/// file systems, because the files must then be copied.
+fn check_disk_space(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let device = |path: &Path| fs::metadata(path).map(|dir| dir.dev()).ok();
+    let (Some(old), Some(new)) = (device(from), device(to)) else { return Ok(()) };
+    let (needed, free) = if old == new { (0, 0) } else { (machine::disk_usage(from)?, disk::space(to)?.free) };
+    if needed > free {
+        let (needed, free) = (bytes(needed), bytes(free));
+        bail!(
+            "{} needs {needed}, but {} has only {free} available. Free some disk space, or install without taking \
+             over the cache.",
+            from.display(),
+            to.display()
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rollback_of_a_takeover_restores_both_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        let (his, service) = (dir.path().join("his"), dir.path().join("service"));
+        for (directory, text) in [(&his, "his"), (&service, "old")] {
+            fs::create_dir_all(directory.join("objects")).unwrap();
+            fs::write(directory.join("objects/a"), text).unwrap();
+        }
+        let user = User { name: "root".into(), id: 0, home: dir.path().into() };
+        let mut takeover = Takeover { user, moves: Vec::new() };
+        takeover.back_up(&service).unwrap();
+        takeover.move_contents(&his, &service).unwrap();
+        let read = |directory: &Path| fs::read_to_string(directory.join("objects/a")).unwrap_or_default();
+        assert_eq!((read(&his), read(&service)), (String::new(), "his".into()));
+        takeover.roll_back().unwrap();
+        assert_eq!((read(&his), read(&service)), ("his".into(), "old".into()));
+    }
+}

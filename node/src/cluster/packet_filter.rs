@@ -1,0 +1,213 @@
+//! Filters out UDP packets that do not come from a node, before QUIC processes them. They are dropped and counted, and
+//! the first one is logged.
+//!
+//! After the handshake, every packet carries a connection ID that this node generated (RFC 9000, section 5.1). Half of
+//! the ID is random and the other half is a keyed hash of it, so the node recognises its IDs even after a restart, when
+//! peers keep using old connections for a while. Only stateless resets carry no such ID (section 10.3). They are
+//! accepted from addresses at which nodes have been connected.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
+
+use super::endpoint::canonical;
+use super::identity::Identity;
+use crate::os::entropy;
+
+/// The length of a connection ID, in bytes. The first `RANDOM_LEN` bytes are random.
+const ID_LEN: usize = 8;
+const RANDOM_LEN: usize = 4;
+
+/// The maximum number of remembered node addresses.
+const NODES_MAX: usize = 4096;
+
+/// The accepted QUIC versions: version 1, and zero, which marks version negotiation (RFC 9000, section 17.2.1).
+const VERSIONS: [[u8; 4]; 2] = [[0, 0, 0, 1], [0; 4]];
+
+/// Generates connection IDs and recognises the ones that this node generated.
+#[derive(Clone, Copy)]
+pub(super) struct ConnectionIds {
+    key: [u8; 32],
+}
+
+impl ConnectionIds {
+    pub(super) fn of(identity: &Identity) -> Self {
+        let material = [&identity.node.0[..], identity.site.to_string().as_bytes()].concat();
+        Self { key: blake3::derive_key("imirror 2026-11 identifiers of connections", &material) }
+    }
+
+    fn made(&self, random: [u8; RANDOM_LEN]) -> [u8; ID_LEN] {
+        let mut id = [0; ID_LEN];
+        id[..RANDOM_LEN].copy_from_slice(&random);
+        id[RANDOM_LEN..].copy_from_slice(&blake3::keyed_hash(&self.key, &random).as_bytes()[..ID_LEN - RANDOM_LEN]);
+        id
+    }
+
+    /// Returns whether `packet` can belong to a connection of this node or start a new one.
+    fn may_be_from_node(&self, packet: &[u8]) -> bool {
+        const FIXED: u8 = 0x40;
+        match packet {
+            [first, version @ ..] if first & 0x80 != 0 => VERSIONS.iter().any(|known| version.starts_with(known)),
+            [first, rest @ ..] if first & FIXED != 0 => rest.first_chunk::<ID_LEN>().is_some_and(|id| {
+                let random = id.first_chunk::<RANDOM_LEN>();
+                random.is_some_and(|random| self.made(*random) == *id)
+            }),
+            _ => false,
+        }
+    }
+}
+
+impl ConnectionIdGenerator for ConnectionIds {
+    fn generate_cid(&mut self) -> ConnectionId {
+        let mut random = [0; RANDOM_LEN];
+        random.copy_from_slice(&entropy::random_bytes()[..RANDOM_LEN]);
+        ConnectionId::new(&self.made(random))
+    }
+
+    fn cid_len(&self) -> usize {
+        ID_LEN
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}
+
+/// The count of dropped packets, and the node addresses that are exempt from filtering.
+#[derive(Debug, Default)]
+pub struct PacketFilter {
+    packets: AtomicU64,
+    nodes: Mutex<BTreeSet<SocketAddr>>,
+}
+
+impl PacketFilter {
+    /// Returns the number of dropped packets.
+    pub fn packets(&self) -> u64 {
+        self.packets.load(Ordering::Relaxed)
+    }
+
+    /// Exempts the address of a connected node from filtering.
+    pub(super) fn allow(&self, node: SocketAddr) {
+        let mut nodes = self.nodes();
+        if nodes.len() < NODES_MAX {
+            nodes.insert(node);
+        }
+    }
+
+    fn should_drop(&self, from: SocketAddr) -> bool {
+        if self.nodes().contains(&canonical(from)) {
+            return false;
+        }
+        if self.packets.fetch_add(1, Ordering::Relaxed) == 0 {
+            tracing::info!(
+                "dropping and counting UDP packets that do not come from a node; the first came from {from}"
+            );
+        }
+        true
+    }
+
+    fn nodes(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
+        self.nodes.lock()
+    }
+}
+
+/// A UDP socket that delivers only packets that can come from nodes.
+pub(super) struct FilteredSocket {
+    pub(super) socket: Arc<dyn AsyncUdpSocket>,
+    pub(super) ids: ConnectionIds,
+    pub(super) noise: Arc<PacketFilter>,
+}
+
+impl fmt::Debug for FilteredSocket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.socket.fmt(f)
+    }
+}
+
+impl FilteredSocket {
+    /// Moves the accepted packets to the front and returns their number. Packets that the kernel coalesced have the
+    /// same sender, so only the first of them is checked.
+    fn retain_accepted(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], received: usize) -> usize {
+        let mut left = 0;
+        for i in 0..received {
+            let packet = bufs[i].get(..meta[i].len.min(meta[i].stride)).unwrap_or_default();
+            if self.ids.may_be_from_node(packet) || !self.noise.should_drop(meta[i].addr) {
+                bufs.swap(left, i);
+                meta.swap(left, i);
+                left += 1;
+            }
+        }
+        left
+    }
+}
+
+impl AsyncUdpSocket for FilteredSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        self.socket.clone().create_io_poller()
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        self.socket.try_send(transmit)
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let received = ready!(self.socket.poll_recv(cx, bufs, meta))?;
+        match self.retain_accepted(bufs, meta, received) {
+            // The whole batch was dropped. Yield to other tasks before reading more.
+            0 if received > 0 => {
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            left => Poll::Ready(Ok(left)),
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.socket.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.socket.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.socket.may_fragment()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_id_is_recognised_only_by_its_generator() {
+        let (mut own, other) = (ConnectionIds { key: [1; 32] }, ConnectionIds { key: [2; 32] });
+        let id = own.generate_cid();
+        assert_ne!(id, own.generate_cid());
+        let short = [&[0x41][..], &id, &[7; 20]].concat();
+        assert!(own.may_be_from_node(&short) && !other.may_be_from_node(&short));
+        assert!(!own.may_be_from_node(&short[..ID_LEN]) && !own.may_be_from_node(&[]), "it is cut off");
+        assert!(!own.may_be_from_node(&[&[0x01], &short[1..]].concat()), "no packet of QUIC");
+        assert!(own.may_be_from_node(&[0xc0, 0, 0, 0, 1, 8]) && !own.may_be_from_node(&[0xc0, 0, 0, 0, 2, 8]));
+        assert!(!own.may_be_from_node(b"hello, is anybody there?"));
+    }
+}

@@ -1,0 +1,158 @@
+//! Leases that decide which node downloads or revalidates an object on behalf of the whole site.
+
+use std::time::Duration;
+
+use imirror_protocol::{Input, Instant, Key, NodeId, Version};
+use tokio::sync::oneshot;
+
+use super::{Site, State, of};
+use crate::content::KeyHash;
+
+/// Timeout for a lease request, after which the download proceeds anyway. The state machine normally responds within
+/// 400 ms (see [`Input::RequestLease`]).
+const LEASE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Timeout for a lease request on a node that has just started and may still be connecting to its peers.
+const LEASE_TIMEOUT_AT_STARTUP: Duration = Duration::from_millis(1_600);
+
+/// The equivalent of [`LEASE_TIMEOUT`] for [`Input::QueryFreshness`]. It includes the time that another node needs to
+/// revalidate.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(5_300);
+
+/// The result of a request for a download lease.
+#[derive(Debug)]
+pub enum LeaseOutcome {
+    /// This node downloads the object from upstream.
+    Granted(DownloadLease),
+    /// This node reads from the given peer, which has the object or is downloading it.
+    Follow(NodeId),
+}
+
+/// The result of a freshness query.
+#[derive(Debug)]
+pub enum FreshnessOutcome {
+    /// This node must revalidate with upstream.
+    Revalidate(RevalidationLease),
+    /// The node `by` revalidated the key at most `age` ago, and upstream reported `version`.
+    Known { version: Version, age: Duration, by: NodeId },
+}
+
+/// A revalidation result: upstream's version, its maximum age, and the node that revalidated.
+pub(super) type RevalidationResult = (Version, Duration, NodeId);
+
+impl Site {
+    /// Requests a download lease for `key`. `broken` is a source that has just failed. Normally completes in a fraction
+    /// of a second.
+    pub async fn request_lease(&self, key: &KeyHash, broken: Option<NodeId>) -> LeaseOutcome {
+        let key = of(key);
+        let (response, answered) = oneshot::channel();
+        self.0.state().lease_requests.entry(key).or_default().push(response);
+        self.0.feed(Input::RequestLease { key, broken });
+        let is_young = self.0.origin.elapsed() < Duration::from_secs(1);
+        let timeout = if is_young { LEASE_TIMEOUT_AT_STARTUP } else { LEASE_TIMEOUT };
+        match tokio::time::timeout(timeout, answered).await {
+            Ok(Ok(Some(peer))) => LeaseOutcome::Follow(peer),
+            _ => LeaseOutcome::Granted(DownloadLease {
+                site: self.clone(),
+                key,
+                stored: false,
+                reported_at: self.0.now(),
+            }),
+        }
+    }
+
+    /// Checks whether any node has revalidated `key` within `age`, waiting for a revalidation that is in progress.
+    pub async fn query_freshness(&self, key: &KeyHash, age: Duration) -> FreshnessOutcome {
+        let key = of(key);
+        let ask = || {
+            FreshnessOutcome::Revalidate(RevalidationLease {
+                site: self.clone(),
+                key,
+                version: None,
+                since: self.0.now(),
+            })
+        };
+        if self.is_alone() {
+            return ask();
+        }
+        let (response, answered) = oneshot::channel();
+        self.0.state().freshness_queries.entry(key).or_default().push(response);
+        self.0.feed(Input::QueryFreshness { key, age });
+        match tokio::time::timeout(CONFIRM_TIMEOUT, answered).await {
+            Ok(Ok(Some((version, age, by)))) => FreshnessOutcome::Known { version, age, by },
+            _ => ask(),
+        }
+    }
+}
+
+impl State {
+    pub(super) fn resolve_lease_requests(&mut self, key: Key, follow: Option<NodeId>) {
+        for claim in self.lease_requests.remove(&key).unwrap_or_default() {
+            let _ = claim.send(follow);
+        }
+    }
+
+    pub(super) fn resolve_freshness_queries(&mut self, key: Key, known: Option<RevalidationResult>) {
+        for asked in self.freshness_queries.remove(&key).unwrap_or_default() {
+            let _ = asked.send(known);
+        }
+    }
+}
+
+/// The lease to download an object from upstream for the whole site. Dropping it reports the end of the download.
+#[derive(Debug)]
+pub struct DownloadLease {
+    site: Site,
+    key: Key,
+    stored: bool,
+    /// When progress was last reported.
+    reported_at: Instant,
+}
+
+impl DownloadLease {
+    /// The minimum interval between progress reports, which keep the lease alive for waiting nodes.
+    const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+    /// Records that the download has made progress.
+    pub fn report_progress(&mut self) {
+        let now = self.site.0.now();
+        if now.since(self.reported_at) >= Self::PROGRESS_INTERVAL {
+            self.reported_at = now;
+            self.site.0.feed(Input::Progress(self.key));
+        }
+    }
+
+    /// Releases the lease and reports that the object is now in the cache.
+    pub fn report_stored(mut self) {
+        self.stored = true;
+    }
+}
+
+impl Drop for DownloadLease {
+    fn drop(&mut self) {
+        self.site.0.feed(Input::Ended { key: self.key, stored: self.stored });
+    }
+}
+
+/// The lease to revalidate a key for the whole site. Dropping it reports the result to the other nodes.
+#[derive(Debug)]
+pub struct RevalidationLease {
+    site: Site,
+    key: Key,
+    version: Option<Version>,
+    since: Instant,
+}
+
+impl RevalidationLease {
+    /// Releases the lease and reports the version that upstream returned.
+    pub fn report_version(mut self, version: Version) {
+        self.version = Some(version);
+    }
+}
+
+impl Drop for RevalidationLease {
+    fn drop(&mut self) {
+        let ago = self.site.0.now().since(self.since);
+        self.site.0.feed(Input::Revalidated { key: self.key, version: self.version, ago });
+    }
+}

@@ -1,0 +1,60 @@
+//! Site-wide purges. See `imirror_protocol::message::Purge`.
+
+use std::time::Duration;
+
+use imirror_protocol::message::{PurgeCause, PurgeTarget};
+use imirror_protocol::{Input, Key, NodeId};
+use tokio::sync::oneshot;
+
+use super::{Site, halves, of};
+use crate::content::KeyHash;
+use crate::os::entropy;
+
+/// Timeout for the result of a purge. The state machine normally responds to [`Input::Purge`] within 5 s.
+const PURGE_TIMEOUT: Duration = Duration::from_millis(5_300);
+
+/// A purge issued by another node.
+#[derive(Debug, Clone)]
+pub struct PurgeOrder {
+    pub target: PurgeTarget,
+    pub cause: PurgeCause,
+    /// The time since the purge was issued. Objects revalidated since then are kept.
+    pub age: Duration,
+}
+
+/// The combined result of a purge on the other nodes.
+#[derive(Debug, Default)]
+pub struct PurgeResult {
+    pub objects: u64,
+    /// The number of nodes that removed at least one object.
+    pub nodes: u32,
+    /// The nodes that did not respond.
+    pub silent: Vec<NodeId>,
+}
+
+impl Site {
+    /// Sends a purge that this node has already applied to all other nodes, and waits a few seconds at most for the
+    /// result.
+    pub async fn purge(&self, what: PurgeTarget, cause: PurgeCause) -> PurgeResult {
+        let (response, answered) = oneshot::channel();
+        let [id, _] = halves(entropy::random_bytes());
+        self.0.state().orders.insert(id, response);
+        self.0.feed(Input::Purge { id, target: what, cause, response: true });
+        // The timeout is needed because the state machine produces no output once this node has left the site.
+        let answered = tokio::time::timeout(PURGE_TIMEOUT, answered).await;
+        self.0.state().orders.remove(&id);
+        answered.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// Tells all other nodes to purge an object that upstream no longer has.
+    pub fn announce_gone(&self, what: PurgeTarget) {
+        let [id, _] = halves(entropy::random_bytes());
+        self.0.feed(Input::Purge { id, target: what, cause: PurgeCause::Gone, response: false });
+    }
+
+    /// See [`imirror_protocol::Cluster::is_purged`].
+    pub fn is_purged(&self, names: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
+        let names: Vec<Key> = names.iter().map(of).collect();
+        self.0.state().cluster.is_purged(&names, url, age)
+    }
+}

@@ -1,0 +1,415 @@
+//! Collects raw settings from TOML files, `IMIRROR_*` variables and flags, and records the origin of each. Later
+//! sources override earlier ones key by key. This module checks key names and value types, but does not interpret the
+//! values.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use toml::de::{DeTable, DeValue};
+
+use super::{Key, Kind, keys};
+
+/// The origin of a value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Origin {
+    Default,
+    /// A default that was computed for this machine. The string explains how.
+    Derived(String),
+    File(Arc<Path>, usize),
+    /// The environment variable with this name.
+    Variable(String),
+    Flag(String),
+}
+
+/// A raw configuration value that has not been validated yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Value {
+    Text(String),
+    Number(i64),
+    Flag(bool),
+    Texts(Vec<String>),
+    Numbers(Vec<i64>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Setting {
+    pub value: Value,
+    pub origin: Origin,
+}
+
+/// A configuration error with its location. `Display` gives a single line that contains no secrets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    pub origin: Origin,
+    pub message: String,
+}
+
+/// All raw settings by full key name, and the problems that were found while reading them.
+#[derive(Debug, Default)]
+pub struct RawSettings {
+    pub settings: BTreeMap<String, Setting>,
+    /// The location of each `repos.NAME` section in the files, including empty sections.
+    pub repos: BTreeMap<String, Origin>,
+    pub problems: Vec<Problem>,
+    /// Possible mistakes that do not prevent the node from starting.
+    pub warnings: Vec<String>,
+}
+
+impl RawSettings {
+    /// Returns the defaults that do not depend on the machine.
+    pub fn defaults() -> Self {
+        let mut written = Self::default();
+        for key in keys::all().filter(|key| !key.default.is_empty()) {
+            match read_value(key.kind(), key.default) {
+                Some(value) => written.set(key.name, value, Origin::Default),
+                None => debug_assert!(false, "the default of {} is malformed", key.name),
+            }
+        }
+        written
+    }
+
+    pub fn set(&mut self, key: &str, value: Value, origin: Origin) {
+        self.settings.insert(key.to_owned(), Setting { value, origin });
+    }
+
+    /// Adds the settings from the TOML document `text`. `path` is used only to record their origin.
+    pub fn read_toml(&mut self, path: &Path, text: &str) {
+        let path: Arc<Path> = path.into();
+        let mut file = File { path, text, written: self };
+        match DeTable::parse(text) {
+            Ok(table) => file.table("", table.get_ref()),
+            Err(error) => {
+                let at = error.span().map_or(text.len(), |span| span.start);
+                let mut what = format!("invalid TOML: {}", error.message().lines().collect::<Vec<_>>().join(", "));
+                if let Some(key) =
+                    error.span().and_then(|key| text.get(key)).filter(|_| what.ends_with("duplicate key"))
+                {
+                    what += &format!(" `{key}`");
+                }
+                let before = text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |end| end + 1);
+                if text[before..].lines().next().is_some_and(|line| line.contains(['“', '”', '„', '‘', '’']))
+                {
+                    what += "; the line has curly quotes, so replace them with \"";
+                }
+                file.problem(at, what);
+            }
+        }
+    }
+
+    /// Adds the settings from `IMIRROR_*` environment variables. An unknown variable causes only a warning, because
+    /// another program may have set it. For example, Kubernetes derives `IMIRROR_PORT` from the name of a service.
+    pub fn read_variables(&mut self, variables: &BTreeMap<String, String>) {
+        const OTHERS: [&str; 4] = ["IMIRROR_BIN", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
+        let known: BTreeMap<String, &Key> = keys::all().map(|key| (keys::variable(key.name), key)).collect();
+        for (variable, text) in variables.iter().filter(|(name, _)| name.starts_with("IMIRROR_")) {
+            match known.get(variable) {
+                Some(key) => self.read_text(key.name, text, Origin::Variable(variable.clone())),
+                None if OTHERS.contains(&variable.as_str()) => {}
+                None => self.read_repo_variable(variable, text),
+            }
+        }
+    }
+
+    /// Adds a repository setting from a variable such as `IMIRROR_REPOS_FEDORA_UPSTREAMS`.
+    fn read_repo_variable(&mut self, variable: &str, text: &str) {
+        let name = variable.strip_prefix("IMIRROR_REPOS_").and_then(|rest| rest.rsplit_once('_'));
+        match name.map(|(repo, key)| format!("repos.{}.{}", repo.to_lowercase(), key.to_lowercase())) {
+            Some(key) if keys::find(&key).is_some() => self.read_text(&key, text, Origin::Variable(variable.into())),
+            _ => self.warnings.push(format!("ignoring the unknown environment variable {variable}")),
+        }
+    }
+
+    /// Adds one setting from a variable or a flag. The value can be TOML or plain text, with commas between list items.
+    pub fn read_text(&mut self, name: &str, text: &str, origin: Origin) {
+        let Some(key) = keys::find(name) else {
+            let what = match &keys::keys_in_section(name)[..] {
+                [] => unknown(name),
+                keys => format!("`{name}` is a section, not a key. Its keys are: {}", keys.join(", ")),
+            };
+            return self.problems.push(Problem { origin, message: what });
+        };
+        match read_value(key.kind(), text) {
+            Some(value) => self.set(name, value, origin),
+            None => {
+                let what = format!("`{name}`: expected {}", expected(key.kind()));
+                self.problems.push(Problem { origin, message: what });
+            }
+        }
+    }
+}
+
+/// The state for reading one configuration file.
+struct File<'a> {
+    path: Arc<Path>,
+    text: &'a str,
+    written: &'a mut RawSettings,
+}
+
+impl File<'_> {
+    /// Adds the settings in a TOML table whose full name is `section`.
+    fn table(&mut self, section: &str, table: &DeTable<'_>) {
+        for (name, value) in table {
+            let at = name.span().start;
+            let full = match section {
+                "" => name.get_ref().to_string(),
+                section => format!("{section}.{}", name.get_ref()),
+            };
+            match value.get_ref() {
+                _ if section == "repos" && name.get_ref().contains('.') => {
+                    self.problem(at, format!("`{full}`: a repository name cannot contain a dot"));
+                }
+                DeValue::Table(inner) if full == "repos" || section == "repos" || keys::is_section(&full) => {
+                    if section == "repos" {
+                        let origin = self.origin(at);
+                        self.written.repos.insert(full.clone(), origin);
+                    }
+                    self.table(&full, inner);
+                }
+                other => self.setting(&full, other, at),
+            }
+        }
+    }
+
+    fn setting(&mut self, name: &str, value: &DeValue<'_>, at: usize) {
+        let Some(key) = keys::find(name) else {
+            let is_section = !keys::keys_in_section(name).is_empty();
+            let mut what =
+                if is_section { format!("`{name}` is a section, so write it as [{name}]") } else { unknown(name) };
+            if keys::suggest(name).is_some_and(|key| name.split_once('.').is_some_and(|(_, last)| last == key)) {
+                what += " Move it above the first [section]";
+            }
+            return self.problem(at, what);
+        };
+        match convert_value(key.kind(), value) {
+            Some(value) => {
+                let origin = self.origin(at);
+                self.written.set(name, value, origin);
+            }
+            None => {
+                let found = value.type_str();
+                self.problem(at, format!("`{name}`: expected {}, found {found}", expected(key.kind())));
+            }
+        }
+    }
+
+    fn problem(&mut self, at: usize, what: String) {
+        let origin = self.origin(at);
+        self.written.problems.push(Problem { origin, message: what });
+    }
+
+    fn origin(&self, at: usize) -> Origin {
+        let before = self.text.as_bytes().get(..at).unwrap_or(self.text.as_bytes());
+        Origin::File(self.path.clone(), before.iter().filter(|b| **b == b'\n').count() + 1)
+    }
+}
+
+fn unknown(name: &str) -> String {
+    match keys::suggest(name) {
+        Some(nearest) => format!("unknown key `{name}`; did you mean `{nearest}`?"),
+        None => format!("unknown key `{name}`; `imirror config` lists all keys"),
+    }
+}
+
+fn expected(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Text => "a quoted string",
+        Kind::Number => "a number",
+        Kind::Flag => "true or false",
+        Kind::Texts => "a list of strings, [\"…\", \"…\"]",
+        Kind::Numbers => "a list of numbers, [1, 2]",
+    }
+}
+
+/// Converts a TOML value, or returns `None` if it does not have the type `kind`.
+fn convert_value(kind: Kind, value: &DeValue<'_>) -> Option<Value> {
+    let number = |value: &DeValue<'_>| {
+        let number = value.as_integer()?;
+        i64::from_str_radix(&number.as_str().replace('_', ""), number.radix()).ok()
+    };
+    match kind {
+        Kind::Text => value.as_str().map(|text| Value::Text(text.to_owned())),
+        Kind::Number => number(value).map(Value::Number),
+        Kind::Flag => value.as_bool().map(Value::Flag),
+        Kind::Texts => {
+            let items = value.as_array()?.iter();
+            items.map(|item| item.get_ref().as_str().map(str::to_owned)).collect::<Option<_>>().map(Value::Texts)
+        }
+        Kind::Numbers => {
+            let items = value.as_array()?.iter();
+            items.map(|item| number(item.get_ref())).collect::<Option<_>>().map(Value::Numbers)
+        }
+    }
+}
+
+/// Parses a value that does not come from a file. It can use TOML syntax or be unquoted.
+fn read_value(kind: Kind, text: &str) -> Option<Value> {
+    let text = text.trim();
+    let in_toml = DeValue::parse(text).ok().and_then(|value| convert_value(kind, value.get_ref()));
+    let items = || text.split(',').map(str::trim).filter(|item| !item.is_empty());
+    in_toml.or_else(|| match kind {
+        Kind::Text => Some(Value::Text(text.to_owned())),
+        Kind::Number => None,
+        Kind::Flag => match text {
+            "1" | "yes" | "on" => Some(Value::Flag(true)),
+            "0" | "no" | "off" | "" => Some(Value::Flag(false)),
+            _ => None,
+        },
+        Kind::Texts if text.starts_with('[') => None,
+        Kind::Texts => Some(Value::Texts(items().map(str::to_owned).collect())),
+        Kind::Numbers => items().map(|item| item.parse().ok()).collect::<Option<_>>().map(Value::Numbers),
+    })
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("default"),
+            Self::Derived(why) => write!(f, "default: {why}"),
+            Self::File(path, line) => write!(f, "{}:{line}", path.display()),
+            Self::Variable(name) => write!(f, "environment {name}"),
+            Self::Flag(name) => write!(f, "flag {name}"),
+        }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.origin, self.message)
+    }
+}
+
+/// Formats the value in TOML syntax.
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let toml = match self {
+            Self::Text(text) => toml::Value::from(text.as_str()),
+            Self::Number(number) => toml::Value::from(*number),
+            Self::Flag(flag) => toml::Value::from(*flag),
+            Self::Texts(texts) => toml::Value::from(texts.clone()),
+            Self::Numbers(numbers) => toml::Value::from(numbers.clone()),
+        };
+        write!(f, "{toml}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn problems(text: &str) -> Vec<String> {
+        let mut written = RawSettings::defaults();
+        written.read_toml(Path::new("imirror.toml"), text);
+        written.problems.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn errors_name_file_line_and_key() {
+        for (text, problem) in [
+            ("nmae = \"x\"", "imirror.toml:1: unknown key `nmae`; did you mean `name`?"),
+            ("\n[clients]\nalow = []", "imirror.toml:3: unknown key `clients.alow`; did you mean `clients.allow`?"),
+            (
+                "# é\nconnect_ports = [1]",
+                "imirror.toml:2: unknown key `connect_ports`; did you mean `clients.connect_ports`?",
+            ),
+            ("name = 1", "imirror.toml:1: `name`: expected a quoted string, found integer"),
+            (
+                "[clients]\nallow = [\"a\", 1]",
+                "imirror.toml:2: `clients.allow`: expected a list of strings, [\"…\", \"…\"], found array",
+            ),
+            (
+                "[upstream]\ncache_size = \"5GiB\"",
+                "imirror.toml:2: unknown key `upstream.cache_size`; did you mean `cache_size`? Move it above the first [section]",
+            ),
+            ("clients = 5", "imirror.toml:1: `clients` is a section, so write it as [clients]"),
+            ("[name]\nx = 1", "imirror.toml:1: `name`: expected a quoted string, found table"),
+            ("[quux]\nx = 1", "imirror.toml:1: unknown key `quux`; `imirror config` lists all keys"),
+            ("[repos]\nfedora = 1", "imirror.toml:2: `repos.fedora` is a section, so write it as [repos.fedora]"),
+            ("[repos.\"a.b\"]\nupstreams = []", "imirror.toml:1: `repos.a.b`: a repository name cannot contain a dot"),
+            (
+                "[repos.a]\nupstream = []",
+                "imirror.toml:2: unknown key `repos.a.upstream`; did you mean `repos.a.upstreams`?",
+            ),
+        ] {
+            assert_eq!(problems(text), [problem], "{text:?}");
+        }
+        assert!(
+            problems("\nname = \"x")[0].starts_with("imirror.toml:2: invalid TOML: "),
+            "{:?}",
+            problems("\nname = \"x")
+        );
+        for text in ["# é\nname = “lab1”", "# é\n[clients]\nallow = [”private”]\n"] {
+            let message = &problems(text)[0];
+            assert!(
+                message.contains("invalid TOML") && message.ends_with("has curly quotes, so replace them with \""),
+                "{message}"
+            );
+        }
+        assert!(!problems("# “x”\nname = x")[0].contains("curly"));
+        assert_eq!(problems("name = \"a\"\nname = \"b\""), ["imirror.toml:2: invalid TOML: duplicate key `name`"]);
+        assert_eq!(problems("[log]\n[log]"), ["imirror.toml:2: invalid TOML: duplicate key `log`"]);
+        assert_eq!(problems("a = 1\nb = 2\n").len(), 2, "all are reported at once");
+    }
+
+    #[test]
+    fn setting_a_section_name_lists_its_keys() {
+        for (name, problem) in [
+            ("log", "flag --set: `log` is a section, not a key. Its keys are: log.access"),
+            (
+                "repos.a",
+                "flag --set: `repos.a` is a section, not a key. Its keys are: repos.a.upstreams, repos.a.metalink, repos.a.keyring",
+            ),
+            ("lag", "flag --set: unknown key `lag`; did you mean `log`?"),
+        ] {
+            let mut written = RawSettings::default();
+            written.read_text(name, "zz", Origin::Flag("--set".into()));
+            assert_eq!(written.problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [problem]);
+        }
+    }
+
+    #[test]
+    fn later_sources_override_earlier_ones_per_key() {
+        let mut written = RawSettings::defaults();
+        written.read_toml(Path::new("a"), "name = \"a\"\n[clients]\nconnect_ports = [1]\nallow = []");
+        written.read_toml(Path::new("b"), "[clients]\nconnect_ports = [0x10, 1_000]");
+        let variables =
+            [("IMIRROR_NAME", "c"), ("IMIRROR_REPOS_SUSE_UPSTREAMS", "http://a, http://b"), ("IMIRROR_X", "")];
+        written.read_variables(&variables.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
+        written.read_text("site.mdns", "no", Origin::Flag("--set".into()));
+        let shown = |key: &str| {
+            let setting = &written.settings[key];
+            format!("{} ({})", setting.value, setting.origin)
+        };
+        assert_eq!(shown("name"), "\"c\" (environment IMIRROR_NAME)");
+        assert_eq!(shown("clients.connect_ports"), "[16, 1000] (b:2)");
+        assert_eq!(shown("clients.allow"), "[] (a:4)");
+        assert_eq!(
+            shown("repos.suse.upstreams"),
+            "[\"http://a\", \"http://b\"] (environment IMIRROR_REPOS_SUSE_UPSTREAMS)"
+        );
+        assert_eq!(shown("site.mdns"), "false (flag --set)");
+        assert_eq!(shown("listen"), "\"[::]:3142\" (default)");
+        assert_eq!(written.warnings, ["ignoring the unknown environment variable IMIRROR_X"]);
+        assert_eq!(written.problems, []);
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_input_does_not_panic(text in "\\PC{0,60}", toml in "[\\[\\]a-z.=\"' \n0-9{},#é]{0,60}") {
+            for text in [&text, &toml] {
+                problems(text);
+                for kind in [Kind::Text, Kind::Number, Kind::Flag, Kind::Texts, Kind::Numbers] {
+                    let _ = read_value(kind, text);
+                }
+            }
+        }
+
+        #[test]
+        fn displayed_value_parses_to_the_same_value(texts in proptest::collection::vec(".*", 0..4)) {
+            let value = Value::Texts(texts);
+            prop_assert_eq!(read_value(Kind::Texts, &value.to_string()), Some(value));
+        }
+    }
+}

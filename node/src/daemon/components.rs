@@ -1,0 +1,263 @@
+//! Creates the components of a node at startup, and shuts them down in order.
+
+use std::fs::{File, TryLockError};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use ipnet::IpNet;
+use parking_lot::Mutex;
+
+use super::countme::CountmeReporter;
+use super::departed::DepartedNodes;
+use super::drain::DrainState;
+use super::metalinks::Metalinks;
+use super::recorder::Recorder;
+use super::service;
+use super::site_reports::SiteReports;
+use crate::cluster::discovery::{DiscoveryOptions, own_addresses};
+use crate::cluster::identity::{self, Identity};
+use crate::cluster::site::{Profile, Site};
+use crate::config::{self, Config};
+use crate::fault::Fault;
+use crate::fetch::{Options, Services};
+use crate::os::clock::{Clock, Timestamp};
+use crate::os::{net, tasks};
+use crate::prefetch::{ImportHandle, Prefetcher};
+use crate::proxy::Proxy;
+use crate::repository::{Generations, KnownRepositories};
+use crate::server::events::Events;
+use crate::squid::responder::Responder;
+use crate::store::{self, Store};
+use crate::telemetry::status::VerifyProgress;
+use crate::telemetry::{AccessLog, Telemetry};
+use crate::upstream::{ListenAddress, Upstreams};
+
+const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The components of a running node.
+pub(super) struct Components {
+    pub(super) config: Config,
+    pub(super) clock: Clock,
+    pub(super) started: Timestamp,
+    pub(super) telemetry: Arc<Telemetry>,
+    pub(super) repos: Arc<KnownRepositories>,
+    pub(super) generations: Arc<Generations>,
+    pub(super) metalinks: Arc<Metalinks>,
+    pub(super) countme: CountmeReporter,
+    pub(super) proxy: Proxy,
+    pub(super) identity: Identity,
+    pub(super) site: Site,
+    pub(super) drain: DrainState,
+    pub(super) departed: DepartedNodes,
+    pub(super) prefetcher: Prefetcher,
+    pub(super) importing: ImportHandle,
+    pub(super) recorder: Recorder,
+    pub(super) site_reports: SiteReports,
+    pub(super) events: Events,
+    /// Ensures that only one `imirror why` search runs at a time.
+    pub(super) why_queries: tokio::sync::Mutex<()>,
+    /// The progress or result of the most recent `imirror verify`.
+    pub(super) verifying: Arc<Mutex<Option<VerifyProgress>>>,
+    _state_lock: File,
+}
+
+impl Components {
+    pub(super) async fn assemble(mut config: Config, listen: SocketAddr, file_limit: u64) -> anyhow::Result<Arc<Self>> {
+        let clock = Clock::system();
+        std::fs::create_dir_all(&config.state_dir).with_context(|| {
+            format!(
+                "cannot create {}. Set `state_dir` to a directory that this user can write to",
+                config.state_dir.display()
+            )
+        })?;
+        warn_if_service_cache(&config.cache_dir);
+        let identity = load_identity(&mut config)?;
+        let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
+        let profile = Profile { name: config.name.clone(), listen, copies_max: copies_max.into() };
+        let site = Site::open(&identity, profile, &clock);
+        let options = store::Options {
+            dir: config.cache_dir.clone(),
+            size: config.cache_size,
+            memory_size: config.memory_size,
+            // Hot objects get half of the file descriptors, leaving the rest for connections and downloads. The fixed
+            // cap exists because each hot object is a memory mapping, and Linux allows 65,530 of those by default.
+            open_files: (file_limit / 2).min(16 * 1024),
+            clock: clock.clone(),
+        };
+        let store = tasks::blocking("open the store", move || Store::open(options)).await??;
+        let state_lock = lock_state(&config.state_dir)?;
+        let (dir, now) = (config.state_dir.clone(), clock.wall());
+        let (site_id, own_id) = (identity.site.to_string(), identity.node.to_string());
+        let open = move || Recorder::open(&dir, site_id, own_id, now);
+        let recorder = tasks::blocking("open the history", open).await?;
+        let log = AccessLog::open(config.log.access, &config.state_dir.join("access.log"))?;
+        let telemetry = Telemetry::new(log);
+        let own = ListenAddress { port: config.listen.port(), addresses: net::own_address().into_iter().collect() };
+        let upstreams = Upstreams::new(&config.upstream, own, clock.clone());
+        let repos = Arc::new(KnownRepositories::new(&config.repos)?);
+        let metalinks =
+            Metalinks::new(repos.clone(), upstreams.clone(), config.state_dir.join("metalinks"), clock.clone());
+        let counted = (upstreams.clone(), config.state_dir.join("countme"), clock.clone());
+        let countme =
+            tasks::blocking("open the census", move || CountmeReporter::open(counted.0, counted.1, counted.2)).await?;
+        let copy_rate = config.replication.rate_limit;
+        let dir = config.cache_dir.join("catalogue");
+        let opened = tasks::blocking("open the catalogues", move || Generations::open(&dir)).await?;
+        let generations = Arc::new(opened.map_err(|e| Fault::disk("the repository metadata", &e))?);
+        let options = Options {
+            name: config.name.clone(),
+            freshness: config.freshness.clone(),
+            repos: repos.clone(),
+            generations: generations.clone(),
+            copy_rate,
+        };
+        let services = Services::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
+        let proxy = Proxy::new(services);
+        let prefetcher = Prefetcher::new(config.helper.clone(), proxy.snapshots.clone(), site.clone(), clock.clone());
+        let (started, verifying) = (clock.now(), Arc::default());
+        Ok(Arc::new(Self {
+            started,
+            config,
+            clock,
+            telemetry,
+            repos,
+            generations,
+            metalinks,
+            countme,
+            proxy,
+            identity,
+            site,
+            drain: DrainState::default(),
+            departed: DepartedNodes::default(),
+            prefetcher,
+            importing: ImportHandle::default(),
+            recorder,
+            site_reports: SiteReports::default(),
+            events: Events::default(),
+            why_queries: tokio::sync::Mutex::default(),
+            verifying,
+            _state_lock: state_lock,
+        }))
+    }
+
+    /// Waits until the machine has a network address, then logs the startup instructions.
+    pub(super) async fn log_instructions_later(self: Arc<Self>) {
+        while self.own_address().is_unspecified() {
+            tokio::time::sleep(NETWORK_POLL_INTERVAL).await;
+        }
+        self.log_instructions();
+    }
+
+    /// Logs the node's address and how to set up a client. Returns false if the machine has no network yet.
+    pub(super) fn log_instructions(&self) -> bool {
+        let own = self.own_address();
+        let lines = service::startup_instructions(&self.config.name, self.config.listen, own);
+        lines.iter().for_each(|line| tracing::info!("{line}"));
+        if !own.is_unspecified() && !self.config.clients.permits(own) {
+            let net = IpNet::new_assert(own, if own.is_ipv4() { 24 } else { 64 }).trunc();
+            tracing::warn!(
+                "clients with addresses such as {own} will be refused. To serve them, add \"{net}\" to `[clients] allow`."
+            );
+        }
+        !own.is_unspecified()
+    }
+
+    pub(super) fn discovery_options(&self) -> DiscoveryOptions {
+        let config::Site { mdns, seeds, .. } = self.config.site.clone();
+        DiscoveryOptions { mdns, seeds, remembered_file: self.config.state_dir.join("peers") }
+    }
+
+    pub(super) fn address(&self) -> String {
+        service::display_address(self.own_address(), self.config.listen.port())
+    }
+
+    /// Returns the address at which other machines reach this node. The result is the unspecified address while the
+    /// machine has no network.
+    fn own_address(&self) -> IpAddr {
+        let listen = self.config.listen;
+        let advertised = own_addresses(listen).first().map(SocketAddr::ip);
+        // Fall back to the default route's address, because the machine's only network may be a VPN.
+        advertised.or_else(net::routed_address).unwrap_or(listen.ip())
+    }
+
+    /// Creates the responder for ICP queries from Squid.
+    pub(super) fn responder(self: &Arc<Self>) -> Arc<Responder> {
+        let components = self.clone();
+        Arc::new(Responder {
+            proxy: self.proxy.clone(),
+            repos: self.repos.clone(),
+            clients: self.config.clients.clone(),
+            other: self.config.freshness.other,
+            telemetry: self.telemetry.clone(),
+            is_draining: Box::new(move || components.drain.progress().is_some()),
+        })
+    }
+
+    /// Returns the one-line status for the service manager.
+    pub(super) fn status_line(&self) -> String {
+        service::status_line(
+            &self.proxy.handles().store.usage(),
+            self.proxy.handles().downloads.status(self.clock.now()).len(),
+        )
+    }
+
+    /// Shuts the node down cleanly: journals unfinished downloads, saves the statistics, notifies the peers and closes
+    /// the store.
+    pub(super) async fn shut_down(self: &Arc<Self>) {
+        self.proxy.handles().downloads.suspend_all().await;
+        self.save_statistics().await;
+        self.recorder.record(self.clock.wall(), &self.telemetry.traffic());
+        self.exchange_totals(usize::MAX).await;
+        self.site.leave().await;
+        self.recorder.write().await;
+        let store = self.proxy.handles().store.clone();
+        let _ = tasks::blocking("close the store", move || store.close()).await;
+        if let Some(log) = self.telemetry.access_log() {
+            log.flush();
+        }
+        let _ = std::fs::remove_file(&self.config.socket);
+    }
+}
+
+/// Locks the state directory for as long as the returned file is open. Two nodes must not share the identity, history
+/// and control socket in it.
+fn lock_state(dir: &Path) -> anyhow::Result<File> {
+    let file = File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
+    anyhow::ensure!(
+        // Other errors are ignored, so that the node still runs on a file system that does not support locks.
+        !matches!(file.try_lock(), Err(TryLockError::WouldBlock)),
+        "another imirror is using the state directory {}. Stop it, or set a different `state_dir` for this node.",
+        dir.display()
+    );
+    Ok(file)
+}
+
+/// Warns if root runs the node on a cache that belongs to another user, typically the service account. That user would
+/// be unable to read the files that root writes.
+fn warn_if_service_cache(dir: &Path) {
+    let owner = std::fs::metadata(dir).map_or(0, |dir| dir.uid());
+    if rustix::process::geteuid().is_root() && owner != 0 {
+        tracing::warn!(
+            "{} belongs to user {owner}, but the node is running as root, so that user will be unable to read new \
+             files. Did you mean to run `systemctl start imirror`?",
+            dir.display()
+        );
+    }
+}
+
+/// Loads this node's identity for the site of its token. Without a token, it generates one, which creates a new site.
+fn load_identity(config: &mut Config) -> anyhow::Result<Identity> {
+    let token = match &config.site.token {
+        Some(token) => token.clone(),
+        None => {
+            let token = identity::new_token()?;
+            identity::save_token(&config.state_dir, &token, false)?;
+            config.site.token.insert(token).clone()
+        }
+    };
+    Identity::load(&config.state_dir, &token)
+}

@@ -1,0 +1,131 @@
+//! Checks from its first bytes whether a response body can be the requested file. `Content-Type` is unreliable, because
+//! servers mislabel files and captive portals mislabel their login pages.
+
+use super::url_path::UrlPath;
+use super::{Family, MagicNumber};
+use crate::content::Url;
+
+/// Magic numbers of file types that are not specific to a package family.
+const MAGIC_NUMBERS: [MagicNumber; 10] = [
+    (&[".gz"], &[b"\x1f\x8b"]),
+    (&[".xz"], &[b"\xfd7zXZ\0"]),
+    // A zstd file starts with a regular frame or a skippable frame.
+    (&[".zst"], &[b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18", b"\x5d\x2a\x4d\x18"]),
+    (&[".bz2"], &[b"BZh"]),
+    (&[".zck"], &[b"\0ZCK1", b"\0ZHR1"]),
+    (&[".lz4"], &[b"\x04\x22\x4d\x18"]),
+    (&[".lz"], &[b"LZIP"]),
+    (&[".qcow2"], &[b"QFI\xfb"]),
+    (&[".squashfs"], &[b"hsqs"]),
+    (&[".xml"], &[b"<", b"\n<", b"\r\n<", b"\xef\xbb\xbf<"]),
+];
+
+/// The tags that identify the start of an HTML page.
+const HTML_TAGS: [&str; 9] =
+    ["<!doctype html", "<html", "<head", "<body", "<title", "<meta", "<script", "<style", "<h1"];
+
+/// Returns whether a body that starts with `first` can be the file at `url`. A few bytes are enough for most file
+/// types, but an HTML page can start with several hundred bytes of comments.
+pub fn is_plausible(url: &Url, first: &[u8]) -> bool {
+    let place = UrlPath::of(url);
+    // Only the last extension counts, so a signature such as `a.pkg.tar.zst.sig` is not expected to be zstd data.
+    let all = Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&MAGIC_NUMBERS);
+    let forms = all.into_iter().find(|(endings, _)| endings.iter().any(|ending| place.name.ends_with(ending)));
+    let begins = |form: &&[u8]| first.iter().zip(form.iter()).all(|(came, due)| came == due);
+    forms.is_none_or(|(_, forms)| forms.iter().any(begins)) && !is_html(first)
+}
+
+/// Returns whether `first` is the start of an HTML or XHTML page.
+pub fn is_html(first: &[u8]) -> bool {
+    let mut rest = first.strip_prefix(b"\xef\xbb\xbf").unwrap_or(first).trim_ascii_start();
+    // Skip the XML declaration and any comments.
+    for (begin, end) in [(&b"<?"[..], &b"?>"[..]), (b"<!--", b"-->")].iter().cycle().take(16) {
+        if rest.starts_with(begin)
+            && let Some(at) = rest.windows(end.len()).position(|window| window == *end)
+        {
+            rest = rest[at + end.len()..].trim_ascii_start();
+        }
+    }
+    let begins = |tag: &&str| {
+        let (name, next) = (rest.get(..tag.len()), rest.get(tag.len()));
+        // The tag name must end here, or `<meta` would also match `<metalink`.
+        name.is_some_and(|name| name.eq_ignore_ascii_case(tag.as_bytes()))
+            && next.is_some_and(|next| !next.is_ascii_alphanumeric())
+    };
+    HTML_TAGS.iter().any(begins)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PAGE: &[u8] = b"<!DOCTYPE html>\n<html><body>Please log in</body></html>";
+
+    #[test]
+    fn body_with_expected_magic_bytes_is_accepted() {
+        for (path, first) in [
+            ("/a-1-1.x86_64.rpm", &b"\xed\xab\xee\xdb\x03\0"[..]),
+            ("/a-1_2.x86_64.drpm", b"drpm\0"),
+            ("/a_1_amd64.deb", b"!<arch>\ndebian-binary   "),
+            ("/a_1_amd64.deb", b"!<ar"),
+            ("/v3/main/x86_64/a-1-r0.apk", b"\x1f\x8b\x08"),
+            ("/v3/main/x86_64/a-1-r0.apk", b"ADBd"),
+            ("/v3/main/x86_64/APKINDEX.tar.gz", b"\x1f\x8b\x08"),
+            ("/core.db", b"\x1f\x8b\x08"),
+            ("/core.db", b"\x28\xb5\x2f\xfd"),
+            ("/core.db.sig", b"\x89\x02\x33"),
+            ("/a-1-1-x86_64.pkg.tar.zst", b"\x28\xb5\x2f\xfd"),
+            ("/a-1-1-x86_64.pkg.tar.zst.sig", b"\x89\x02\x33"),
+            ("/dists/s/main/binary-amd64/Packages.xz", b"\xfd7zXZ\0\0"),
+            ("/dists/s/main/binary-amd64/Packages.bz2", b"BZh91AY"),
+            ("/dists/s/main/binary-amd64/Packages", b"Package: a\n"),
+            ("/dists/s/main/binary-amd64/Packages", b""),
+            ("/dists/s/InRelease", b"-----BEGIN PGP SIGNED MESSAGE-----\n"),
+            ("/repodata/repomd.xml", b"<?xml version=\"1.0\"?>\n<repomd>"),
+            ("/repodata/repomd.xml", b"\n<repomd>"),
+            ("/repodata/primary.xml.zck", b"\0ZCK1\x01"),
+            ("/metalink?repo=a&arch=b", b"<?xml version=\"1.0\"?><metalink>"),
+            ("/mirrorlist?repo=a&arch=b", b"# repo = a\nhttp://example.org/"),
+            ("/os/images/pxeboot/vmlinuz", b"MZ\xea\x07"),
+            ("/i/debian-12-amd64-netinst.iso", &[0; 64]),
+            ("/i/debian-12-amd64.qcow2", b"QFI\xfb\0"),
+        ] {
+            assert!(
+                is_plausible(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
+                "{path} {first:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn html_page_or_wrong_magic_bytes_are_rejected() {
+        for (path, first) in [
+            ("/a-1-1.x86_64.rpm", PAGE),
+            ("/a_1_amd64.deb", b"404 Not Found"),
+            ("/a_1_amd64.deb", b"\x1f\x8b\x08"),
+            ("/dists/s/main/binary-amd64/Packages.gz", b"Package: a\n"),
+            ("/dists/s/main/binary-amd64/Packages", PAGE),
+            ("/dists/s/InRelease", b"  \r\n<HTML><HEAD>"),
+            ("/dists/s/Release", b"<!-- portal --><!-- 2 --><html lang=\"en\">"),
+            ("/core.db", b"<script>location='/login'</script>"),
+            ("/repodata/repomd.xml", PAGE),
+            ("/repodata/repomd.xml", b"<?xml version=\"1.0\"?>\n<!DOCTYPE html PUBLIC \"-//W3C//DTD XHTML"),
+            ("/repodata/repomd.xml", b"not found"),
+            ("/os/images/pxeboot/vmlinuz", b"\xef\xbb\xbf<html>"),
+            ("/i/debian-12-amd64-netinst.iso", PAGE),
+        ] {
+            assert!(
+                !is_plausible(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
+                "{path} {first:?}"
+            );
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn arbitrary_first_bytes_do_not_panic(bytes in "(<!--|-->|<\\?|\\?>|<html|\\PC){0,40}", cut in 0..200_usize) {
+            let url = Url::parse("http://example.org/repodata/repomd.xml").unwrap();
+            is_plausible(&url, &bytes.as_bytes()[..cut.min(bytes.len())]);
+        }
+    }
+}

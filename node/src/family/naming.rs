@@ -1,0 +1,100 @@
+//! Derives a package's name and architecture, such as `libfoo:amd64`, from its file name. The result is the same for
+//! all versions, so it is used to track which packages are popular. It never identifies a file.
+
+use super::Family;
+use super::url_path::UrlPath;
+use crate::content::Url;
+
+/// Returns `NAME:ARCH` for the package at `url`, or `None` if `url` is not a package.
+pub fn package_name(url: &Url) -> Option<String> {
+    let place = UrlPath::of(url);
+    by_file_name(&place.parent, &place.name)
+}
+
+/// Returns `NAME:ARCH` for a path from a package index, or `None` if the path is not a package.
+pub fn package_name_from_path(path: &str) -> Option<String> {
+    let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+    by_file_name(dir.rsplit('/').next().unwrap_or_default(), name)
+}
+
+/// Returns whether a package's file name includes its version. Files such as `app_amd64.deb`,
+/// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes.
+pub fn has_version(url: &Url) -> bool {
+    let file = UrlPath::of(url).name;
+    let of_family = Family::ALL.iter().find_map(|family| family.rules().has_version(&file));
+    of_family.unwrap_or_else(|| has_digit(&file))
+}
+
+fn by_file_name(dir: &str, file: &str) -> Option<String> {
+    let (name, arch) = Family::ALL.iter().find_map(|family| family.rules().distribution()?.package_name(dir, file))?;
+    (!name.is_empty() && !arch.is_empty()).then(|| format!("{name}:{arch}"))
+}
+
+pub(super) fn has_digit(text: &str) -> bool {
+    text.bytes().any(|b| b.is_ascii_digit())
+}
+
+pub(super) fn begins_with_digit(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_digit())
+}
+
+/// Removes the last `parts` hyphen-separated components from `text`. Returns `None` if it has too few.
+pub(super) fn without_last(text: &str, parts: usize) -> Option<&str> {
+    (0..parts).try_fold(text, |text, _| Some(text.rsplit_once('-')?.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_names_without_a_version_are_detected() {
+        for (file, expected) in [
+            ("app_amd64.deb", false),
+            ("chrome-stable_current_amd64.deb", false),
+            ("app.deb", false),
+            ("a_1.deb", true),
+            ("gh_2.4.0_linux_amd64.deb", true),
+            ("tool_v3_all.deb", true),
+            ("release-latest-9.noarch.rpm", false),
+            ("chrome-stable_current_x86_64.rpm", false),
+            ("app.x86_64.rpm", false),
+            ("a-1.rpm", true),
+            ("vlc-3.0.21-9.fc41.x86_64.rpm", true),
+            ("gtk4-1:4.16.7-1-x86_64.pkg.tar.zst", true),
+            ("busybox-1.36.1-r29.apk", true),
+            ("hello_2.10.orig.tar.gz", true),
+        ] {
+            let url = Url::parse(&format!("http://example.org/pool/{file}")).unwrap();
+            assert_eq!(has_version(&url), expected, "{file}");
+        }
+    }
+
+    #[test]
+    fn package_name_and_architecture_come_from_file_name() {
+        for (path, expected) in [
+            ("Packages/v/vlc-plugins-base-3.0.21-9.fc41.x86_64.rpm", Some("vlc-plugins-base:x86_64")),
+            ("pool/main/g/g++-12/g++-12_12.2.0-14_amd64.deb", Some("g++-12:amd64")),
+            ("pool/main/g/g%2b%2b-12/g%2b%2b-12_12.2.0-14_amd64.deb", Some("g++-12:amd64")),
+            ("a_1%3a2-3_all.udeb", Some("a:all")),
+            ("gtk4-1:4.16.7-1-x86_64.pkg.tar.zst", Some("gtk4:x86_64")),
+            ("gtk4-1:4.16.7-1-x86_64.pkg.tar.zst.sig", None),
+            ("v3.20/main/aarch64/busybox-1.36.1-r29.apk", Some("busybox:aarch64")),
+            ("busybox-1.36.1-r29.apk", None),
+            ("app.apk", None),
+            ("x.rpm", None),
+            ("-1-1.noarch.rpm", None),
+            ("a_1.deb", None),
+            ("dists/s/InRelease", None),
+        ] {
+            let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
+            let expected = expected.map(str::to_owned);
+            if !path.contains("busybox-1.36.1-r29.apk") || expected.is_some() {
+                assert_eq!(package_name(&url), expected, "{path}");
+            }
+            if !path.contains('%') {
+                assert_eq!(package_name_from_path(path), expected, "{path}");
+            }
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Throttles prefetch downloads. As soon as a client reads one, it runs at full speed.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::Download;
+use crate::os::rate::Limiter;
+
+/// Longest pause in prefetching while clients download from upstream. After a longer pause the server might close the
+/// connection.
+const YIELD_MAX: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The throttle that all prefetch downloads share.
+#[derive(Debug)]
+pub struct PrefetchThrottle {
+    limiter: Limiter,
+    is_open: watch::Sender<bool>,
+}
+
+impl PrefetchThrottle {
+    /// Creates a throttle with a combined rate limit. `None` means unlimited.
+    pub fn new(bytes_per_second: Option<u64>) -> Self {
+        Self { limiter: Limiter::new(bytes_per_second), is_open: watch::Sender::new(true) }
+    }
+
+    /// Resumes or pauses all throttled downloads.
+    pub fn open(&self, is_open: bool) {
+        self.is_open.send_if_modified(|was| std::mem::replace(was, is_open) != is_open);
+    }
+
+    /// Accounts for `bytes` received, and waits until the download may continue.
+    async fn wait(&self, bytes: u64, clients_wait: impl Fn() -> bool) {
+        tokio::time::sleep(self.limiter.take(bytes, Instant::now())).await;
+        let yielded = async {
+            while clients_wait() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(YIELD_MAX, yielded).await;
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;
+    }
+}
+
+impl Download {
+    /// Waits as long as the throttle requires, or until a reader joins.
+    pub(super) async fn throttle(&self, bytes: u64) {
+        let Some(throttle) = &self.options.throttle else { return };
+        tokio::select! {
+            biased;
+            () = self.wait_until(|| self.has_readers().then_some(())) => {}
+            () = throttle.wait(bytes, || self.fetcher.handles().downloads.has_waiting_clients()) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn throttle_waits_for_rate_limit_clients_and_window() {
+        let throttle = PrefetchThrottle::new(Some(1000));
+        let start = Instant::now();
+        for _ in 0..10 {
+            throttle.wait(1000, || false).await;
+        }
+        let taken = start.elapsed().as_millis();
+        assert!((9_500..=10_000).contains(&taken), "{taken} ms for 10,000 bytes at 1,000 a second");
+
+        let throttle = PrefetchThrottle::new(None);
+        let (start, busy) = (Instant::now(), Cell::new(10));
+        throttle
+            .wait(1, || {
+                busy.set(busy.get() - 1);
+                busy.get() > 0
+            })
+            .await;
+        assert_eq!(start.elapsed(), 9 * POLL_INTERVAL, "until the clients have got theirs");
+        let start = Instant::now();
+        throttle.wait(1, || true).await;
+        assert_eq!(start.elapsed(), YIELD_MAX);
+
+        throttle.open(false);
+        let closed = tokio::time::timeout(Duration::from_secs(3600), throttle.wait(1, || false)).await;
+        assert!(closed.is_err(), "nothing comes outside of the window");
+        let (opened, kept) = (async { throttle.open(true) }, throttle.wait(1, || false));
+        futures_util::future::join(kept, opened).await;
+    }
+}

@@ -1,0 +1,65 @@
+//! Hedged attempts. Each attempt gets a head start, after which the next one starts concurrently. A slow attempt
+//! therefore does not block the others, but it can still succeed.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
+/// Runs attempts concurrently with staggered starts. Dropping it cancels the attempts that are still running.
+pub struct HedgedAttempts<'a, T> {
+    head_start: Duration,
+    waiting: VecDeque<BoxFuture<'a, T>>,
+    started: FuturesUnordered<BoxFuture<'a, T>>,
+}
+
+impl<'a, T> HedgedAttempts<'a, T> {
+    pub fn new(head_start: Duration, attempts: impl IntoIterator<Item = BoxFuture<'a, T>>) -> Self {
+        Self { head_start, waiting: attempts.into_iter().collect(), started: FuturesUnordered::new() }
+    }
+
+    /// Returns the result of whichever attempt finishes next, or `None` when all have finished. Calling it again
+    /// implies that the previous result was unusable, so the next attempt starts immediately.
+    pub async fn next(&mut self) -> Option<T> {
+        loop {
+            self.started.extend(self.waiting.pop_front());
+            tokio::select! {
+                result = self.started.next() => return result,
+                () = tokio::time::sleep(self.head_start), if !self.waiting.is_empty() => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use tokio::time::Instant;
+
+    /// Runs attempts with the given durations. Returns the index and finishing time, in seconds, of each attempt.
+    async fn came(seconds: &[u64]) -> Vec<(usize, u64)> {
+        let start = Instant::now();
+        let ask = |(i, seconds): (usize, &u64)| {
+            let time = Duration::from_secs(*seconds);
+            // The async block delays the start of the timer until the attempt is first polled.
+            async move { tokio::time::sleep(time).await }.map(move |()| i).boxed()
+        };
+        let mut sources = HedgedAttempts::new(Duration::from_secs(3), seconds.iter().enumerate().map(ask));
+        let mut came = Vec::new();
+        while let Some(source) = sources.next().await {
+            came.push((source, start.elapsed().as_secs()));
+        }
+        came
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_attempt_keeps_running_while_the_next_one_starts() {
+        assert_eq!(came(&[]).await, []);
+        assert_eq!(came(&[20]).await, [(0, 20)]);
+        assert_eq!(came(&[0, 0, 0]).await, [(0, 0), (1, 0), (2, 0)], "each failure leads to the next at once");
+        assert_eq!(came(&[20, 1, 1]).await, [(1, 4), (2, 5), (0, 20)]);
+        assert_eq!(came(&[7, 7]).await, [(0, 7), (1, 10)]);
+    }
+}

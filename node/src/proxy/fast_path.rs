@@ -1,0 +1,410 @@
+//! The fast path for the most common request: an unconditional GET of an open, fresh object.
+//!
+//! The URL, key, class and response headers from the normal path are cached by request line. Freshness is still checked
+//! on every request. The fast path skips only work whose result cannot change while the cache holds the same entry.
+
+use std::hash::{self, Hash};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::Bytes;
+use http::header::{AGE, DATE};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use quick_cache::Equivalent;
+
+use super::{ClientRequest, Content, Proxy, ProxyResponse, Segments, StoredContent};
+use crate::cluster::site::Tally;
+use crate::content::{Digest, Url};
+use crate::family::{Class, ExpectedContent, classify, package_name};
+use crate::fetch::freshness_state;
+use crate::os::clock::Timestamp;
+use crate::rules::packages::{FreshnessState, RequestDirectives, decide};
+use crate::rules::{self, CacheDecision};
+use crate::store::HotObject;
+use crate::telemetry::Outcome;
+
+/// Maximum number of fast path entries. Each uses about a kilobyte.
+pub(super) const LINES_MAX: usize = 8192;
+
+/// Request targets longer than this many bytes take the normal path.
+const LINE_LEN_MAX: usize = 1024;
+
+/// The key of a fast path entry: the authority, path and query of a plain GET.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestLine {
+    form: TargetForm,
+    /// Length of the authority in `text`.
+    authority: usize,
+    /// The authority followed by the path, in one allocation to reduce CPU cache misses.
+    text: Box<str>,
+}
+
+/// The form of a request target, which determines where the authority comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum TargetForm {
+    Http,
+    Https,
+    /// A bare path, either for the node or for a server whose traffic a firewall redirects here. Redirected requests
+    /// name that server in `Host`, with the default port.
+    Origin,
+}
+
+impl Hash for RequestLine {
+    fn hash<H: hash::Hasher>(&self, state: &mut H) {
+        self.borrowed().hash(state);
+    }
+}
+
+impl RequestLine {
+    fn borrowed(&self) -> RequestLineRef<'_> {
+        let (authority, path) = self.text.split_at_checked(self.authority).unwrap_or_default();
+        RequestLineRef { form: self.form, authority, path }
+    }
+}
+
+/// A `RequestLine` that borrows from a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct RequestLineRef<'a> {
+    form: TargetForm,
+    authority: &'a str,
+    path: &'a str,
+}
+
+impl<'a> RequestLineRef<'a> {
+    /// Returns the key for a parsed request, or `None` if it is not a GET or has a header that could affect the
+    /// response.
+    pub fn of(method: &Method, uri: &'a Uri, headers: &'a HeaderMap) -> Option<Self> {
+        let host = plain_host(headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))?;
+        let (form, authority) = match (uri.scheme_str(), uri.authority()) {
+            (Some("https"), Some(authority)) => (TargetForm::Https, authority.as_str()),
+            (Some("http"), Some(authority)) => (TargetForm::Http, authority.as_str()),
+            (None, None) => (TargetForm::Origin, at_port_80(host)),
+            _ => return None,
+        };
+        let path = uri.path_and_query()?.as_str();
+        let short = authority.len() + path.len() <= LINE_LEN_MAX;
+        (short && method == Method::GET).then_some(Self { form, authority, path })
+    }
+
+    /// Like `of`, but for a raw request target that has not been validated. This is safe because it can only match an
+    /// entry that was created for an identical, validated target.
+    pub fn read(method: &str, target: &'a str, headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<Self> {
+        let (form, rest) = match (target.strip_prefix("http://"), target.strip_prefix("https://")) {
+            (Some(rest), _) => (TargetForm::Http, rest),
+            (_, Some(rest)) => (TargetForm::Https, rest),
+            _ if target.starts_with('/') => (TargetForm::Origin, target),
+            _ => return None,
+        };
+        let (authority, path) = rest.split_at(rest.find(['/', '?'])?);
+        if authority.is_empty() != (form == TargetForm::Origin) || target.contains('#') || method != "GET" {
+            return None;
+        }
+        let host = plain_host(headers)?;
+        let authority = if form == TargetForm::Origin { at_port_80(host) } else { authority };
+        (authority.len() + path.len() <= LINE_LEN_MAX).then_some(Self { form, authority, path })
+    }
+
+    pub fn to_line(self) -> RequestLine {
+        let text = [self.authority, self.path].concat().into();
+        RequestLine { form: self.form, authority: self.authority.len(), text }
+    }
+}
+
+/// Returns the `Host` header, provided that no other request header can affect the response.
+fn plain_host<'a>(headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<&'a str> {
+    let mut host = None;
+    let plain = headers.into_iter().all(|(name, value)| {
+        let is = |other: &&str| name.eq_ignore_ascii_case(other);
+        if is(&"host") {
+            let is_plain = value.iter().all(|b| b.is_ascii_alphanumeric() || b".-:[]".contains(b));
+            return is_plain && host.replace(value).is_none();
+        }
+        let harmless = ["user-agent", "accept", "accept-encoding", "accept-language", "referer"].iter().any(is);
+        let persistent = || ["connection", "proxy-connection"].iter().any(is);
+        harmless || persistent() && value.eq_ignore_ascii_case(b"keep-alive")
+    });
+    std::str::from_utf8(host.filter(|_| plain)?).ok()
+}
+
+/// Returns the host name if the port is 80 or absent, and otherwise an empty string.
+fn at_port_80(host: &str) -> &str {
+    match host.rsplit_once(':') {
+        Some((host, "80")) => host,
+        Some((_, port)) if !port.ends_with(']') => "",
+        _ => host,
+    }
+}
+
+impl Equivalent<RequestLine> for RequestLineRef<'_> {
+    fn equivalent(&self, line: &RequestLine) -> bool {
+        *self == line.borrowed()
+    }
+}
+
+/// The fast path entry for one request line.
+#[derive(Debug)]
+pub struct FastPathEntry {
+    /// The URL to write to the access log.
+    pub url: Url,
+    pub class: Class,
+    hot: Weak<HotObject>,
+    /// Counts the requests for this content.
+    tally: Arc<Tally>,
+    /// The metadata epoch in which the entry was created. The entry is invalid in any other epoch.
+    epoch: u64,
+    /// The freshness state of the object. Its age is recomputed for each request.
+    known: FreshnessState,
+    /// The age of the response when it was received, in seconds.
+    initial_age: u64,
+    pub outcome: Outcome,
+    /// Whether the headers include `Date`, so that the server must not add one.
+    pub is_dated: bool,
+    /// The object's age in seconds when its use was last reported to the store.
+    seen_at: AtomicU64,
+    headers: HeaderMap,
+    text: OnceLock<Box<[u8]>>,
+}
+
+/// A fast path hit, which can be served without waiting.
+pub struct FastPathHit {
+    pub fast_path_entry: Arc<FastPathEntry>,
+    pub hot: Arc<HotObject>,
+    /// The value of the `Age` header, in seconds.
+    pub age: u64,
+}
+
+impl Proxy {
+    /// Looks a request up in the fast path. Returns `None` if there is no entry or the entry is no longer fresh.
+    pub fn fast_path_hit(&self, line: RequestLineRef<'_>, now: Timestamp) -> Option<FastPathHit> {
+        let entry = self.fast_path_entries.get(&line)?;
+        let hot = entry.hot.upgrade()?;
+        if entry.epoch != self.handles().options.generations.epoch() {
+            return None;
+        }
+        let unconfirmed_for = now.since(hot.entry.confirmed_at());
+        let known = FreshnessState { unconfirmed_for, ..entry.known };
+        if decide(entry.class, Some(known), RequestDirectives::default(), &self.handles().options.freshness)
+            != CacheDecision::Serve
+        {
+            return None;
+        }
+        let age = unconfirmed_for.as_secs() + entry.initial_age;
+        Some(FastPathHit { fast_path_entry: entry, hot, age })
+    }
+
+    /// Records that a fast path hit is being served, for eviction and popularity statistics.
+    pub fn takes(&self, at_once: &FastPathHit, now: Timestamp) {
+        let FastPathHit { fast_path_entry: entry, hot, age } = at_once;
+        if entry.seen_at.load(Ordering::Relaxed) != *age {
+            // One lookup per second is enough to keep the object in the store's hot set.
+            entry.seen_at.store(*age, Ordering::Relaxed);
+            self.handles().store.lookup_hot(&hot.entry.key);
+        }
+        self.handles().store.touch(&hot.entry, now);
+        self.handles().site.count_request(&entry.tally);
+    }
+
+    /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
+    pub(super) fn remember(
+        &self,
+        request: &ClientRequest,
+        wanted: &ExpectedContent,
+        hot: &Arc<HotObject>,
+        reply: &ProxyResponse,
+        epoch: u64,
+    ) {
+        let (Content::Stored(_, segments), Some(line)) = (&reply.content, &request.line) else { return };
+        let whole = *segments == Segments::whole(Some(hot.entry.size)) && reply.status == StatusCode::OK;
+        // Exclude mutable metadata, whose version depends on the client, and installer files, which depend on the
+        // current checksum list.
+        let is_for_all = matches!(wanted.class, Class::Package | Class::ImmutableMetadata)
+            && !classify(&request.key).is_installer
+            && !wanted.may_change();
+        if !whole || !is_for_all || !matches!(reply.outcome, Outcome::Hit | Outcome::MemoryHit) {
+            return;
+        }
+        let now = self.handles().clock.now();
+        // Count requests by content, whichever URL they use.
+        let key = wanted.digest().and_then(Digest::content_key).unwrap_or(hot.entry.key);
+        let entry = FastPathEntry {
+            url: request.url.clone(),
+            class: wanted.class,
+            hot: Arc::downgrade(hot),
+            tally: Tally::new(&key, package_name(&request.url).map(Into::into)),
+            epoch,
+            known: freshness_state(wanted, &hot.entry, now),
+            initial_age: rules::current_age(&hot.entry.head.headers, now, now).as_secs(),
+            outcome: reply.outcome,
+            is_dated: reply.headers.contains_key(DATE),
+            seen_at: AtomicU64::default(),
+            headers: packed(&reply.headers),
+            text: OnceLock::new(),
+        };
+        self.fast_path_entries.insert(line.clone(), Arc::new(entry));
+    }
+}
+
+impl FastPathHit {
+    /// Builds the response for this hit.
+    pub fn response(&self) -> ProxyResponse {
+        let Self { fast_path_entry: entry, hot, age } = self;
+        let segments = Segments::whole(Some(hot.entry.size));
+        let content = Content::Stored(StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() }, segments);
+        ProxyResponse {
+            status: StatusCode::OK,
+            headers: entry.headers(*age),
+            content,
+            outcome: entry.outcome,
+            from: None,
+        }
+    }
+}
+
+impl FastPathEntry {
+    fn headers(&self, age: u64) -> HeaderMap {
+        let mut headers = self.headers.clone();
+        headers.insert(AGE, age.into());
+        headers
+    }
+
+    /// Returns the serialised response headers without `Age`. `write` is called only once, and its result is cached.
+    pub fn text(&self, write: impl FnOnce(&HeaderMap) -> Box<[u8]>) -> &[u8] {
+        self.text.get_or_init(|| {
+            let mut headers = self.headers(0);
+            headers.remove(AGE);
+            write(&headers)
+        })
+    }
+}
+
+/// Copies the headers so that all values share one buffer. Cloning them then touches a single reference count and few
+/// CPU cache lines, and that count is not contended by responses for other objects.
+fn packed(headers: &HeaderMap) -> HeaderMap {
+    let values: Bytes = headers.values().flat_map(|value| value.as_bytes()).copied().collect();
+    let mut packed = HeaderMap::with_capacity(headers.len());
+    let mut end = 0;
+    for (name, value) in headers {
+        let start = end;
+        end += value.len();
+        let value = HeaderValue::from_maybe_shared(values.slice(start..end)).unwrap_or_else(|_| value.clone());
+        packed.append(name.clone(), value);
+    }
+    packed
+}
+
+#[cfg(test)]
+mod tests {
+    use quick_cache::sync::Cache;
+
+    use super::*;
+    use http::HeaderValue;
+    use proptest::prelude::*;
+
+    fn is_plain(method: &str, uri: &str, pairs: &[(&'static str, &'static str)]) -> bool {
+        let mut headers = HeaderMap::new();
+        for (name, value) in pairs {
+            headers.append(*name, HeaderValue::from_static(value));
+        }
+        RequestLineRef::of(&method.parse().unwrap(), &uri.parse().unwrap(), &headers).is_some()
+    }
+
+    #[test]
+    fn only_plain_get_is_eligible_for_fast_path() {
+        let (uri, host) = ("http://example.org/a.deb", ("host", "example.org"));
+        assert!(is_plain("GET", uri, &[host]));
+        assert!(is_plain(
+            "GET",
+            "/example.org/a.deb",
+            &[("host", "lab1:3142"), ("user-agent", "x"), ("accept", "*/*")]
+        ));
+        assert!(is_plain("GET", uri, &[host, ("connection", "Keep-Alive"), ("proxy-connection", "keep-alive")]));
+        for (method, uri, headers) in [
+            ("HEAD", uri, vec![host]),
+            ("GET", uri, vec![]),
+            ("GET", uri, vec![host, host]),
+            ("GET", "/example.org/a.deb", vec![("host", "a,b")]),
+            ("GET", "ftp://example.org/a.deb", vec![host]),
+            ("GET", uri, vec![host, ("connection", "close")]),
+        ] {
+            assert!(!is_plain(method, uri, &headers), "{method} {uri} {headers:?}");
+        }
+        for name in [
+            "range",
+            "if-range",
+            "if-none-match",
+            "if-modified-since",
+            "cache-control",
+            "pragma",
+            "authorization",
+            "cookie",
+            "via",
+            "expect",
+            "te",
+            "upgrade",
+            "transfer-encoding",
+            "content-length",
+            "proxy-authorization",
+            "x-unknown",
+        ] {
+            assert!(!is_plain("GET", uri, &[host, (name, "x")]), "{name}");
+        }
+    }
+
+    #[test]
+    fn bare_path_takes_authority_from_host_only_on_port_80() {
+        for (host, authority) in [
+            ("lab1:3142", ""),
+            ("[2001:db8::1]:3142", ""),
+            ("192.0.2.1:3142", ""),
+            ("example.org", "example.org"),
+            ("example.org:80", "example.org"),
+            ("[2001:db8::1]", "[2001:db8::1]"),
+            ("[2001:db8::1]:80", "[2001:db8::1]"),
+        ] {
+            let line = RequestLineRef::read("GET", "/a", [("Host", host.as_bytes())]);
+            assert_eq!(line, Some(RequestLineRef { form: TargetForm::Origin, authority, path: "/a" }), "{host}");
+        }
+    }
+
+    #[test]
+    fn a_borrowed_line_finds_its_owned_one() {
+        let cache: Cache<RequestLine, u8> = Cache::new(4);
+        let line = RequestLineRef { form: TargetForm::Http, authority: "example.org", path: "/a" };
+        cache.insert(line.to_line(), 1);
+        assert_eq!(cache.get(&line), Some(1));
+        assert_eq!(cache.get(&RequestLineRef { form: TargetForm::Https, ..line }), None);
+        assert_eq!(cache.get(&RequestLineRef { path: "/b", ..line }), None);
+        assert_eq!(cache.get(&RequestLineRef { authority: "", path: "example.org/a", ..line }), None);
+    }
+    proptest! {
+        /// The fast path either parses a target as hyper does, or rejects it.
+        #[test]
+        fn raw_and_parsed_targets_give_the_same_key(
+            target in "(http://|https://|HTTP://|ftp://|//|)[a-z@:.?#\\[\\]]{0,6}(/|\\?|#|//|)[a-z/?#%:@ ]{0,8}",
+            headers in prop::collection::vec(("(Host|HOST|user-agent|Accept|Range|Connection|Via)", "[a-z.:]{0,3}|keep-alive"), 0..4),
+        ) {
+            let pairs = || headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+            let map: HeaderMap = pairs()
+                .map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_bytes(value).unwrap()))
+                .fold(HeaderMap::new(), |mut map, (name, value): (http::HeaderName, _)| {
+                    map.append(name, value);
+                    map
+                });
+            let read = RequestLineRef::read("GET", &target, pairs());
+            let uri = target.parse::<Uri>();
+            let of = uri.as_ref().ok().and_then(|uri| RequestLineRef::of(&Method::GET, uri, &map));
+            if let (Some(read), Some(of)) = (read, of) {
+                prop_assert_eq!(read, of);
+            }
+            // Distinct targets must give distinct keys, so a target that hyper rejects can never match an entry.
+            if let Some(RequestLineRef { form, authority, path }) = read {
+                let text = match form {
+                    TargetForm::Http => format!("http://{authority}{path}"),
+                    TargetForm::Https => format!("https://{authority}{path}"),
+                    TargetForm::Origin => path.to_owned(),
+                };
+                prop_assert_eq!(text, target);
+            }
+        }
+    }
+}

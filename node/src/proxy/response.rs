@@ -1,0 +1,177 @@
+//! Responses to clients, before the server serialises them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use http::header::{
+    ACCEPT_RANGES, AGE, CONTENT_LENGTH, CONTENT_TYPE, DATE, ETAG, EXPIRES, HeaderName, LOCATION, RETRY_AFTER,
+};
+use http::{HeaderMap, HeaderValue, StatusCode};
+
+use super::{ClientRequest, Segments};
+use crate::content::Url;
+use crate::fault::{Cause, Fault};
+use crate::fetch::Reader;
+use crate::os::clock::HttpDate;
+use crate::rules::hops::append_via;
+use crate::rules::version::has_several_etags;
+use crate::store::{Blob, Entry, Head};
+use crate::telemetry::Outcome;
+use crate::upstream::UpstreamBody;
+
+/// `Cache-Status` (RFC 9211).
+pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
+
+/// `Proxy-Status` (RFC 9209). It carries the reason for a failure to programs that do not show error bodies, such as
+/// wget.
+const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
+
+/// Maximum number of characters in the `details` of `Proxy-Status`. Some clients have a small header buffer.
+const DETAILS_MAX: usize = 300;
+
+/// A response to a client.
+pub struct ProxyResponse {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    pub content: Content,
+    pub outcome: Outcome,
+    /// The source of the bytes in access log notation (`HIER_DIRECT/192.0.2.1`), or `None` if it is this node.
+    pub from: Option<String>,
+}
+
+/// The body of a response.
+pub enum Content {
+    Empty,
+    Text(Bytes),
+    Stored(StoredContent, Segments),
+    Growing(Box<Reader>, Segments),
+    Passed(Box<UpstreamBody>),
+    /// A stream of text that the node itself generates.
+    Live(BoxStream<'static, Bytes>),
+}
+
+/// A stored object that is being sent.
+pub struct StoredContent {
+    pub entry: Arc<Entry>,
+    pub blob: Arc<Blob>,
+}
+
+impl ProxyResponse {
+    /// Creates a short plain text response.
+    pub fn text(status: StatusCode, text: impl Into<Bytes>, outcome: Outcome) -> Self {
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        Self { status, headers, content: Content::Text(text.into()), outcome, from: None }
+    }
+
+    pub(super) fn not_cached(request: &ClientRequest) -> Self {
+        let text = format!(
+            "Gateway Timeout\n\n{} is not cached, and the request allows only a cached response.\n",
+            request.url
+        );
+        Self::text(StatusCode::GATEWAY_TIMEOUT, text, Outcome::Miss)
+    }
+
+    /// Creates the error response for a failed request. `what` is the requested resource and `name` is this node's
+    /// name.
+    pub fn fault(fault: &Fault, what: &str, name: &str) -> Self {
+        let status = fault.http_status();
+        let first = fault.headline().or(status.canonical_reason()).unwrap_or("Error");
+        let outcome = if status == StatusCode::FORBIDDEN { Outcome::Denied } else { Outcome::Error };
+        let mut reply =
+            Self::text(status, format!("{first}\n\nimirror {name} could not serve {what}:\n{fault}\n"), outcome);
+        if let Ok(value) = HeaderValue::try_from(format!("{name}; fwd=miss; detail={}", fault.label())) {
+            reply.headers.insert(CACHE_STATUS, value);
+        }
+        reply.headers.extend(proxy_status(&fault.to_string()).map(|value| (PROXY_STATUS, value)));
+        if let Cause::Status { retry_after: Some(when), .. } = &fault.cause {
+            reply.headers.insert(RETRY_AFTER, when.clone());
+        }
+        reply
+    }
+
+    /// Replaces an error other than 404 or 410 with a redirect to `url`, because the server may give the client what it
+    /// refuses the node.
+    pub fn or_redirect_to_upstream(self, url: &Url) -> Self {
+        let is_error = self.status.is_client_error() || self.status.is_server_error();
+        let is_final = matches!(self.status, StatusCode::NOT_FOUND | StatusCode::GONE);
+        let location = (is_error && !is_final).then(|| HeaderValue::try_from(url.as_str()).ok()).flatten();
+        let Some(location) = location else { return self };
+        let why = self.headers.get(PROXY_STATUS).cloned();
+        let why = why.or_else(|| proxy_status(&format!("{} responded with {}", url.host(), self.status)));
+        let headers = why.map(|why| (PROXY_STATUS, why)).into_iter().chain([(LOCATION, location)]).collect();
+        Self { status: StatusCode::FOUND, headers, content: Content::Text(Bytes::new()), ..self }
+    }
+}
+
+/// Builds a `Proxy-Status` value. Characters that a string cannot contain unescaped become spaces (RFC 8941, section
+/// 3.3.3).
+fn proxy_status(details: &str) -> Option<HeaderValue> {
+    let plain = |c: char| if matches!(c, ' '..='~') && !matches!(c, '"' | '\\') { c } else { ' ' };
+    let details: String = details.chars().take(DETAILS_MAX).map(plain).collect();
+    HeaderValue::try_from(format!("imirror; details=\"{details}\"")).ok()
+}
+
+/// Builds the response headers from the stored ones.
+pub(super) fn content_headers(
+    head: &Head,
+    via: &HeaderValue,
+    age: Option<u64>,
+    cache_status: HeaderValue,
+) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(head.headers.len() + 6);
+    headers.extend(head.headers.clone());
+    // The server adds a current `Date`, and `Age` tells how old the content is.
+    headers.remove(DATE);
+    append_via(&mut headers, via);
+    if has_several_etags(&headers)
+        && let Some(tag) = headers.get(ETAG).cloned()
+    {
+        headers.insert(ETAG, tag);
+    }
+    if let Some(age) = age {
+        headers.insert(AGE, age.into());
+        // `Expires` is relative to `Date` (RFC 9111, section 4.2.1). With a current date, a downstream cache would
+        // subtract the age twice.
+        if headers.contains_key(EXPIRES)
+            && let Ok(date) = HeaderValue::try_from(HttpDate::before(Duration::from_secs(age)))
+        {
+            headers.insert(DATE, date);
+        }
+    }
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    headers.insert(CACHE_STATUS, cache_status);
+    headers
+}
+
+/// Sets or removes `Content-Length`.
+pub(super) fn set_length(headers: &mut HeaderMap, length: Option<u64>) {
+    match length {
+        Some(length) => headers.insert(CONTENT_LENGTH, length.into()),
+        None => headers.remove(CONTENT_LENGTH),
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A downstream cache compares `Expires` with `Date` and accounts for the age itself (RFC 9111, sections 4.2.1 and
+    /// 4.2.3).
+    #[test]
+    fn response_with_expires_is_backdated_by_its_age() {
+        let dated = |name: &'static str, age| {
+            let mut headers = HeaderMap::new();
+            headers.insert(DATE, HeaderValue::from_static("Mon, 02 Jan 2023 12:00:00 GMT"));
+            headers.insert(name, HeaderValue::from_static("Mon, 02 Jan 2023 13:00:00 GMT"));
+            let via = HeaderValue::from_static("1.1 lab1");
+            let headers = content_headers(&Head { status: StatusCode::OK, headers }, &via, age, via.clone());
+            headers.get(DATE).map(|date| date.to_str().unwrap().to_owned())
+        };
+        let ages_ago = Some(u64::from(u32::MAX));
+        assert_eq!(dated("expires", ages_ago).as_deref(), Some("Thu, 01 Jan 1970 00:00:00 GMT"));
+        assert_eq!((dated("expires", None), dated("last-modified", ages_ago)), (None, None), "the server dates it");
+    }
+}

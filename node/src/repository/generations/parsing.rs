@@ -1,0 +1,322 @@
+//! Parses newly cached repository metadata in the background. Requests for files in the same repository wait briefly
+//! for the result.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::paths::prefixes;
+use super::state::{Generation, list_name};
+use super::storage::MetadataDir;
+use super::{ContentId, Generations, ListedFile};
+use crate::content::{Digest, Url};
+use crate::family::Family;
+use crate::os::clock::Timestamp;
+use crate::repository::catalogue::Catalogue;
+use crate::repository::root;
+use crate::repository::signature::Signature;
+
+/// How long a request waits for package indexes that are being parsed before it continues without them.
+pub(super) const TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// How long a request waits for top-level metadata that is being parsed. Parsing is quick, and a client with the new
+/// metadata needs the new package indexes. The limit allows for a busy disk, but stays below the ten seconds of silence
+/// after which package managers give up.
+const ROOT_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// A pending job to parse cached metadata. While this value exists, requests for files in the same repository wait
+/// briefly.
+pub struct ParseJob {
+    generations: Arc<Generations>,
+    base: String,
+    kind: MetadataKind,
+}
+
+#[derive(Debug, Clone)]
+enum MetadataKind {
+    Root(Url, ContentId),
+    List(Arc<str>, Family),
+}
+
+/// Maps each repository's base URL to the numbers of top-level metadata files and package indexes being parsed.
+#[derive(Debug, Default)]
+pub(super) struct ActiveParses(BTreeMap<String, (usize, usize)>);
+
+impl ActiveParses {
+    fn count(&mut self, base: &str, what: &MetadataKind) -> &mut usize {
+        let (roots, lists) = self.0.entry(base.to_owned()).or_default();
+        match what {
+            MetadataKind::Root(..) => roots,
+            MetadataKind::List(..) => lists,
+        }
+    }
+}
+
+impl Generations {
+    /// Reports a newly cached metadata file and returns a parse job if the file needs parsing. Requests for the
+    /// repository wait briefly until the job is dropped.
+    ///
+    /// A package index can come from a mirror whose top-level metadata was never requested. Such an index is recognised
+    /// by its digest, and the mirror is then recorded too.
+    pub fn on_metadata_cached(
+        self: &Arc<Self>,
+        url: &Url,
+        object: ContentId,
+        digest: Option<&Digest>,
+    ) -> Option<ParseJob> {
+        let (base, what) = match root::locate(url) {
+            Some(place) => {
+                let state = self.state();
+                let known = state.root(url).and_then(|root| root.generations.first());
+                if known.is_some_and(|known| known.object == object && known.is_complete()) {
+                    return None;
+                }
+                (place.base, MetadataKind::Root(url.clone(), object))
+            }
+            None => {
+                let (base, (name, family)) = self.record_index_location(url, digest)?;
+                if self.state().has_read(&name) {
+                    return None;
+                }
+                (base, MetadataKind::List(name, family))
+            }
+        };
+        *self.in_progress.write().count(&base, &what) += 1;
+        Some(ParseJob { generations: self.clone(), base, kind: what })
+    }
+
+    /// Checks whether the file at `url` is a known package index, and if so records its server as a mirror of that
+    /// repository. Returns the repository's base URL with the name and family of the index.
+    pub fn record_index_location(&self, url: &Url, digest: Option<&Digest>) -> Option<(String, (Arc<str>, Family))> {
+        let digest = digest?;
+        self.find_index_by_digest(url, digest).or_else(|| {
+            self.record_mirror(url, digest)?;
+            self.find_index_by_digest(url, digest)
+        })
+    }
+
+    /// Finds the package index with `digest` in a current generation of the repository that contains `url`. Also
+    /// returns the repository's base URL.
+    fn find_index_by_digest(&self, url: &Url, digest: &Digest) -> Option<(String, (Arc<str>, Family))> {
+        let state = self.state();
+        state.bases_of(url).find_map(|(place, roots)| {
+            let list = roots.values().find_map(|root| root.generations.first()?.list_of(digest))?;
+            Some((state.base_at(place).to_owned(), list))
+        })
+    }
+
+    /// Records the location of `url` as a new mirror of the repository that lists a package index with `digest`.
+    fn record_mirror(&self, url: &Url, digest: &Digest) -> Option<()> {
+        let (mirror, base) = self.state().detect_mirror(url, digest)?;
+        tracing::info!(%mirror, %base, "found a mirror with the same package index");
+        self.state_mut().add_mirror(mirror, base);
+        self.epoch.fetch_add(1, Ordering::Release);
+        let mirrors = self.state().mirrors().clone();
+        if let Some(dir) = &self.dir {
+            dir.record_mirrors(&mirrors);
+        }
+        Some(())
+    }
+
+    /// Checks, when cached top-level metadata is served, whether its parsed state has been lost. If so, returns a job
+    /// that parses it again, as [`Self::on_metadata_cached`] does for a new file.
+    pub fn reparse_if_needed(self: &Arc<Self>, root: &Url, object: ContentId) -> Option<ParseJob> {
+        let is_lost = {
+            let (state, place) = (self.state(), root::locate(root)?);
+            let known = state.root(root).and_then(|root| root.generations.first());
+            !self.in_progress.read().0.contains_key(&place.base)
+                && !state.is_unreadable(&object)
+                && known.is_none_or(|known| known.object == object && !known.is_complete())
+        };
+        if is_lost { self.on_metadata_cached(root, object, None) } else { None }
+    }
+
+    /// Waits until no metadata is being parsed for the repository that contains `url`, or until the timeout expires.
+    pub(super) async fn wait_for_parsing(&self, url: &Url) {
+        let (mut read, since) = (self.read.subscribe(), Instant::now());
+        while let Some(timeout) = self.timeout(url)
+            && let Ok(Ok(())) = tokio::time::timeout_at(since + timeout, read.changed()).await
+        {}
+    }
+
+    /// Returns how long a request for `url` may wait for metadata that is being parsed, or `None` if it need not wait.
+    /// Top-level metadata and its signature never wait, because no other file lists them.
+    pub(super) fn timeout(&self, url: &Url) -> Option<Duration> {
+        let (state, in_progress) = (self.state(), self.in_progress.read());
+        if in_progress.0.is_empty() || root::locate(url).is_some() || Signature::root_of(url).is_some() {
+            return None;
+        }
+        let of_url = prefixes(url).filter_map(|place| in_progress.0.get(state.base_at(place)));
+        of_url.map(|(roots, _)| if *roots > 0 { ROOT_TIMEOUT } else { TIMEOUT }).max()
+    }
+
+    /// Adds a version of top-level metadata and attaches any of its catalogues that are already on disk. Returns all
+    /// package indexes that it lists.
+    pub(super) fn use_root(
+        &self,
+        dir: Option<&MetadataDir>,
+        url: &Url,
+        object: ContentId,
+        bytes: &[u8],
+        since: Timestamp,
+    ) -> io::Result<Vec<ListedFile>> {
+        let place = root::locate(url).ok_or(io::ErrorKind::InvalidInput)?;
+        let listing = root::read(place.kind, bytes)?;
+        let listed = listing.lists.iter().filter_map(|path| {
+            let url = Url::parse(&format!("{}{path}", place.dir)).ok()?;
+            Some(ListedFile { url, checksum: listing.files.get(path)?.clone() })
+        });
+        let listed = listed.collect();
+        let own = listing.own.as_ref().map(list_name);
+        let mut generation = Generation {
+            object,
+            family: place.kind.family(),
+            since,
+            bytes: bytes.len() as u64,
+            lists: listing.digests().map(|digest| list_name(digest).into()).collect(),
+            listing,
+            read: BTreeMap::new(),
+            has_lost: false,
+        };
+        // If other top-level metadata lists the same index, any catalogue for it is already open.
+        let unknown: Vec<Arc<str>> = {
+            let state = self.state();
+            let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_read(name);
+            generation.lists.iter().filter(|name| !state.names(name) || is_own(name)).cloned().collect()
+        };
+        let mut opened = Vec::new();
+        for name in unknown {
+            match dir.map(|dir| dir.list(&name)) {
+                Some(Ok(list)) => opened.push((name, list)),
+                Some(Err(error)) => generation.has_lost |= error.kind() != io::ErrorKind::NotFound,
+                None => {}
+            }
+        }
+        let mut state = self.state_mut();
+        state.add(url, place, generation);
+        for (name, catalogue) in opened {
+            state.attach(&name, &catalogue);
+        }
+        drop(state);
+        self.epoch.fetch_add(1, Ordering::Release);
+        Ok(listed)
+    }
+
+    /// Builds the catalogue for top-level metadata that is itself the package index. This runs before the metadata is
+    /// added, so that a malformed file is rejected. Returns the catalogue's temporary and final paths.
+    fn read_own_index(&self, url: &Url, bytes: &[u8]) -> io::Result<Option<(PathBuf, PathBuf)>> {
+        let place = root::locate(url).ok_or(io::ErrorKind::InvalidInput)?;
+        let own = root::read(place.kind, bytes)?.own;
+        let (Some(digest), Some(family), Some(dir)) = (own, place.kind.family(), &self.dir) else {
+            return Ok(None);
+        };
+        let path = dir.list_path(&list_name(&digest));
+        Ok(Some((Catalogue::prepare(family, bytes, &path)?.0, path)))
+    }
+
+    /// Detaches and deletes the damaged catalogues that belong to the top-level metadata at `url`.
+    fn drop_damaged(&self, url: &Url) {
+        let damaged: Vec<Arc<str>> = {
+            let state = self.state();
+            let generations = state.root(url).map(|root| &root.generations).into_iter().flatten();
+            let read = generations.flat_map(|generation| &generation.read);
+            read.filter(|(_, list)| list.is_damaged()).map(|(name, _)| name.clone()).collect()
+        };
+        for name in &damaged {
+            tracing::warn!(list = %name, "a package index is damaged; reloading it from the cache");
+            self.state_mut().detach(name);
+        }
+        self.delete_unneeded();
+    }
+
+    fn delete_unneeded(&self) {
+        let unneeded = std::mem::take(&mut self.state_mut().unneeded);
+        if let Some(dir) = &self.dir {
+            dir.delete(&unneeded);
+        }
+    }
+
+    /// Saves the generations of the top-level metadata at `url` and deletes files that are no longer needed.
+    fn record(&self, dir: &MetadataDir, url: &Url) {
+        let (changed, count) = {
+            let mut state = self.state_mut();
+            let has_forgotten = std::mem::take(&mut state.has_forgotten);
+            (state.record(url).filter(|_| !has_forgotten), state.count())
+        };
+        dir.record(changed, count, || self.state().records());
+        self.delete_unneeded();
+    }
+}
+
+impl ParseJob {
+    /// Parses the metadata. For top-level metadata, returns the package indexes that it lists, some of which may
+    /// already be cached. This blocks, for several seconds if an index has tens of thousands of packages.
+    ///
+    /// # Errors
+    /// Fails if the metadata is malformed or cannot be saved. The file is still served unchanged, but provides no
+    /// checksums.
+    pub fn read(self, content: impl Read, now: Timestamp) -> io::Result<Vec<ListedFile>> {
+        match &self.kind {
+            MetadataKind::Root(url, object) => self.read_root(url, object, content, now),
+            MetadataKind::List(name, family) => self.read_list(name, *family, content).map(|()| Vec::new()),
+        }
+    }
+
+    fn read_root(
+        &self,
+        url: &Url,
+        object: &ContentId,
+        content: impl Read,
+        now: Timestamp,
+    ) -> io::Result<Vec<ListedFile>> {
+        let generations = &self.generations;
+        let bytes = root::bytes_of(content)?;
+        // Parsing a package index takes seconds, so do it before taking the lock that other repositories need.
+        let own = generations.read_own_index(url, &bytes);
+        let _one_at_a_time = generations.writing.lock();
+        generations.drop_damaged(url);
+        // If the new version cannot be parsed, also drop the previous versions, whose checksums are now outdated.
+        let own = own.and_then(|own| own.map_or(Ok(()), |(new, path)| fs::rename(new, path)));
+        let listed = own.and_then(|()| generations.use_root(generations.dir.as_ref(), url, *object, &bytes, now));
+        let listed = listed.inspect_err(|_| {
+            generations.forget(url);
+            generations.state_mut().note_unreadable(*object);
+        })?;
+        if let Some(dir) = &generations.dir {
+            dir.save_root(object, &bytes)?;
+            generations.record(dir, url);
+        }
+        Ok(listed)
+    }
+
+    fn read_list(&self, name: &Arc<str>, family: Family, content: impl Read) -> io::Result<()> {
+        let generations = &self.generations;
+        let Some(dir) = &generations.dir else { return Ok(()) };
+        Catalogue::write(family, content, &dir.list_path(name))?;
+        let catalogue = dir.list(name)?;
+        if !generations.state_mut().attach(name, &catalogue) {
+            // The generations that listed this index were dropped while it was being parsed.
+            dir.delete(&[super::storage::list_file(name)]);
+        }
+        generations.epoch.fetch_add(1, Ordering::Release);
+        Ok(())
+    }
+}
+
+impl Drop for ParseJob {
+    fn drop(&mut self) {
+        let mut in_progress = self.generations.in_progress.write();
+        *in_progress.count(&self.base, &self.kind) -= 1;
+        if in_progress.0.get(&self.base) == Some(&(0, 0)) {
+            in_progress.0.remove(&self.base);
+        }
+        drop(in_progress);
+        self.generations.read.send_replace(());
+    }
+}

@@ -1,0 +1,156 @@
+//! Persists repository metadata on disk.
+//!
+//! ```text
+//! catalogue/roots                        the known top-level metadata files and their generations
+//! catalogue/roots.log                    records that have changed since `roots` was written
+//! catalogue/mirrors                      mirrors recognised only by their package indexes
+//! catalogue/<blake3>.root                an unmodified copy of a top-level metadata file
+//! catalogue/<algorithm>-<digest>.list    a package index converted to a catalogue
+//! ```
+//! Losing these files is harmless, because they are rebuilt from the metadata that clients request. A corrupt file is
+//! deleted, and is rebuilt from the cache when a client next receives the repository's top-level metadata.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde::{Deserialize, Serialize};
+
+use super::ContentId;
+use crate::os::clock::Timestamp;
+use crate::repository::catalogue::Catalogue;
+
+/// The saved state of one top-level metadata URL.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) url: String,
+    pub(super) asked_at: Timestamp,
+    pub(super) generations: Vec<(ContentId, Timestamp)>,
+}
+
+#[derive(Debug)]
+pub(super) struct MetadataDir {
+    path: PathBuf,
+    /// The number of records in `roots.log`.
+    logged: AtomicUsize,
+}
+
+impl MetadataDir {
+    /// Opens or creates the directory and returns the records that a previous run saved there.
+    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<Record>)> {
+        fs::create_dir_all(path)?;
+        let read = |name: &str| fs::read(path.join(name)).unwrap_or_default();
+        let mut records: Vec<Record> = postcard::from_bytes(&read("roots")).unwrap_or_default();
+        let log = read("roots.log");
+        let mut rest = &log[..];
+        // A crash may have left the last record incomplete.
+        while let Ok((record, after)) = postcard::take_from_bytes::<Record>(rest) {
+            records.push(record);
+            rest = after;
+        }
+        // If a URL has several records, the last one wins.
+        let latest: BTreeMap<String, Record> = records.into_iter().map(|record| (record.url.clone(), record)).collect();
+        let dir = Self { path: path.to_owned(), logged: AtomicUsize::default() };
+        Ok((dir, latest.into_values().collect()))
+    }
+
+    /// Appends `changed` to the log while the log is short, and otherwise rewrites all records. A failure is only
+    /// logged, because the metadata can be parsed again.
+    pub(super) fn record(&self, changed: Option<Record>, count: usize, all: impl FnOnce() -> Vec<Record>) {
+        let written = match changed.filter(|_| self.logged.load(Ordering::Relaxed) < count / 4 + 16) {
+            Some(record) => self.log(&record),
+            None => self.write("roots", &all()),
+        };
+        if let Err(error) = written {
+            tracing::warn!(%error, "cannot save the repository state");
+        }
+    }
+
+    fn log(&self, record: &Record) -> io::Result<()> {
+        let bytes = postcard::to_allocvec(record).map_err(io::Error::other)?;
+        self.logged.fetch_add(1, Ordering::Relaxed);
+        fs::File::options().create(true).append(true).open(self.path.join("roots.log"))?.write_all(&bytes)
+    }
+
+    fn write(&self, name: &str, records: &[Record]) -> io::Result<()> {
+        self.replace(name, &postcard::to_allocvec(records).map_err(io::Error::other)?)?;
+        self.logged.store(0, Ordering::Relaxed);
+        self.delete(&["roots.log".to_owned()]);
+        Ok(())
+    }
+
+    fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let new = self.path.join(format!("{name}.new"));
+        fs::write(&new, bytes)?;
+        fs::rename(new, self.path.join(name))
+    }
+
+    /// Loads the saved mirrors as pairs of a mirror URL and the base URL of its repository.
+    pub(super) fn mirrors(&self) -> Vec<(String, String)> {
+        let text = fs::read_to_string(self.path.join("mirrors")).unwrap_or_default();
+        text.lines().filter_map(|line| line.split_once(' ')).map(|(a, b)| (a.to_owned(), b.to_owned())).collect()
+    }
+
+    pub(super) fn record_mirrors(&self, mirrors: &BTreeMap<String, String>) {
+        let text: String = mirrors.iter().map(|(mirror, base)| format!("{mirror} {base}\n")).collect();
+        if let Err(error) = self.replace("mirrors", text.as_bytes()) {
+            tracing::warn!(%error, "cannot save the mirror state");
+        }
+    }
+
+    /// Loads a saved top-level metadata file. Returns `None` if it is missing or does not match its hash.
+    pub(super) fn root(&self, object: &ContentId) -> Option<Vec<u8>> {
+        let bytes = fs::read(self.path.join(root_file(object))).ok()?;
+        (blake3::hash(&bytes).as_bytes() == object).then_some(bytes)
+    }
+
+    pub(super) fn save_root(&self, object: &ContentId, bytes: &[u8]) -> io::Result<()> {
+        fs::write(self.path.join(root_file(object)), bytes)
+    }
+
+    /// Returns the path of the catalogue file for the package index `name`.
+    pub(super) fn list_path(&self, name: &str) -> PathBuf {
+        self.path.join(list_file(name))
+    }
+
+    /// Opens the catalogue for the package index `name`. A corrupt file is deleted, so that it causes an error only
+    /// once.
+    pub(super) fn list(&self, name: &str) -> io::Result<Arc<Catalogue>> {
+        let path = self.list_path(name);
+        let opened = Catalogue::open(&path).map(Arc::new);
+        opened.inspect_err(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(path = %path.display(), %error, "a package index is damaged; reloading it from the cache");
+                let _ = fs::remove_file(&path);
+            }
+        })
+    }
+
+    pub(super) fn delete(&self, names: &[String]) {
+        names.iter().for_each(|name| drop(fs::remove_file(self.path.join(name))));
+    }
+
+    /// Deletes unused metadata files and temporary files left by a crash. No other thread may write to the directory
+    /// meanwhile.
+    pub(super) fn sweep(&self, needed: &BTreeSet<String>) -> io::Result<()> {
+        for file in fs::read_dir(&self.path)?.flatten() {
+            let name = file.file_name().to_string_lossy().into_owned();
+            let is_kept = [".root", ".list"].iter().any(|ending| name.ends_with(ending));
+            if name.ends_with(".new") || is_kept && !needed.contains(&name) {
+                let _ = fs::remove_file(file.path());
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn list_file(name: &str) -> String {
+    format!("{name}.list")
+}
+
+pub(super) fn root_file(object: &ContentId) -> String {
+    format!("{}.root", blake3::Hash::from_bytes(*object).to_hex())
+}

@@ -1,0 +1,134 @@
+//! Builds the upstream request for a response that several clients will share.
+
+use http::header::{
+    AUTHORIZATION, CONTENT_LENGTH, COOKIE, DNT, EXPECT, HOST, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH,
+    IF_RANGE, IF_UNMODIFIED_SINCE, RANGE, REFERER, UPGRADE_INSECURE_REQUESTS,
+};
+use http::{HeaderMap, HeaderValue};
+
+/// The conditional request headers, which refer to the client's own copy.
+const CONDITIONS: [HeaderName; 5] = [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE];
+
+/// Returns the request headers to send upstream when other clients will share the response. Headers specific to one
+/// client's copy or connection are dropped, and `Vary` in the response accounts for the rest. Hop-by-hop headers must
+/// already have been removed.
+///
+/// Returns `None` if the request cannot be shared, because it has a header that is known to change responses without
+/// appearing in `Vary`, or a non-standard credential header.
+pub fn shared_headers(headers: &HeaderMap) -> Option<HeaderMap> {
+    let mut shared = HeaderMap::new();
+    for (name, value) in headers.iter().filter(|(name, _)| !is_dropped(name)) {
+        if alters_response(name) || carries_credentials(name) && !is_known_credential(name) {
+            return None;
+        }
+        shared.append(name, value.clone());
+    }
+    Some(shared)
+}
+
+/// Returns whether the header carries credentials. This includes the custom headers of package registries, such as
+/// `Private-Token`, `Job-Token` and `X-JFrog-Art-Api`.
+pub fn carries_credentials(name: &HeaderName) -> bool {
+    let ends = ["-token", "-api-key", "-apikey", "-art-api"];
+    is_known_credential(name) || ends.iter().any(|end| name.as_str().ends_with(end))
+}
+
+/// Returns whether this is a standard credential header. These are forwarded, and `storable` decides whether the
+/// response can be shared.
+fn is_known_credential(name: &HeaderName) -> bool {
+    name == AUTHORIZATION || name == COOKIE
+}
+
+/// Returns whether servers are known to change links, redirects, the method or the content based on this header without
+/// listing it in `Vary`. A client could use such a header to poison the cache.
+fn alters_response(name: &HeaderName) -> bool {
+    const NAMES: [&str; 16] = [
+        "forwarded",
+        "front-end-https",
+        // Responses with CORS headers often omit `Vary: Origin`.
+        "origin",
+        "x-forwarded",
+        "x-forwarded-host",
+        "x-forwarded-port",
+        "x-forwarded-prefix",
+        "x-forwarded-proto",
+        "x-forwarded-scheme",
+        "x-forwarded-server",
+        "x-forwarded-ssl",
+        "x-host",
+        "x-original-host",
+        "x-original-url",
+        "x-rewrite-url",
+        "x-url-scheme",
+    ];
+    NAMES.contains(&name.as_str()) || name.as_str().ends_with("-override")
+}
+
+/// Returns whether the header is dropped from shared requests. Servers cannot rely on these, because many clients omit
+/// them.
+fn is_dropped(name: &HeaderName) -> bool {
+    let plain = [HOST, EXPECT, RANGE, REFERER, DNT, UPGRADE_INSECURE_REQUESTS, CONTENT_LENGTH].contains(name);
+    plain
+        || CONDITIONS.contains(name)
+        || name.as_str().starts_with("sec-")
+        || matches!(name.as_str(), "priority" | "x-forwarded-for" | "keep-alive")
+}
+
+/// Returns whether the request is conditional or for a range other than `bytes=0-`. On a cache miss, such a request
+/// does not justify downloading the whole file.
+pub fn is_conditional_or_partial(headers: &HeaderMap) -> bool {
+    let part = headers.get(RANGE).is_some_and(|range| range != HeaderValue::from_static("bytes=0-"));
+    part || CONDITIONS.iter().any(|name| headers.contains_key(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::headers;
+    use super::*;
+
+    #[test]
+    fn request_with_cache_poisoning_header_is_not_shared() {
+        let browser = headers(&[
+            ("host", "example.org"),
+            ("accept-encoding", "gzip"),
+            ("accept-language", "de"),
+            ("npm-command", "install"),
+            ("referer", "http://example.org/"),
+            ("sec-fetch-mode", "navigate"),
+            ("if-none-match", "\"a\""),
+            ("range", "bytes=0-"),
+            ("x-forwarded-for", "192.0.2.1"),
+        ]);
+        let sent = headers(&[("accept-encoding", "gzip"), ("accept-language", "de"), ("npm-command", "install")]);
+        assert_eq!(shared_headers(&browser), Some(sent));
+        for name in ["x-forwarded-host", "x-rewrite-url", "forwarded", "origin", "x-http-method-override", "x-api-key"]
+        {
+            assert_eq!(shared_headers(&headers(&[("host", "example.org"), (name, "x")])), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn credential_headers_are_recognised_by_name() {
+        let personal = |name: &'static str| carries_credentials(&HeaderName::from_static(name));
+        for name in ["authorization", "cookie", "private-token", "job-token", "x-jfrog-art-api", "x-api-key"] {
+            assert!(personal(name), "{name}");
+        }
+        for name in ["user-agent", "accept", "if-range", "cache-control", "x-forwarded-for", "token-kind"] {
+            assert!(!personal(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn partial_and_conditional_requests_are_detected() {
+        for (pairs, less) in [
+            (&[][..], false),
+            (&[("range", "bytes=0-")], false),
+            (&[("range", "bytes=0-0")], true),
+            (&[("range", "bytes=5-")], true),
+            (&[("range", "bytes=0-"), ("if-range", "\"a\"")], true),
+            (&[("if-none-match", "\"a\"")], true),
+        ] {
+            assert_eq!(is_conditional_or_partial(&headers(pairs)), less, "{pairs:?}");
+        }
+    }
+}

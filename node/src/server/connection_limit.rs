@@ -1,0 +1,100 @@
+//! Limits the number of client connections. At the limit, idle connections are closed sooner. A client that still gets
+//! no slot receives a 503, so that it can try another server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+/// Timeout for receiving a request's headers, which is also the idle timeout.
+pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The idle timeout while all slots are taken. Idle connections also check for that condition at this interval.
+pub(super) const HEAD_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
+
+/// How long a new connection waits for a slot. Beyond `WAITING_MAX`, connections stay in the kernel's accept queue.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
+const WAITING_MAX: usize = 1024;
+
+/// Timeout for sending the 503 response to a rejected client.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The limiter for client connections. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct ConnectionLimiter {
+    slots: Arc<Semaphore>,
+    slots_max: usize,
+    waiting: Arc<Semaphore>,
+}
+
+impl ConnectionLimiter {
+    pub(super) fn new(places_max: usize) -> Self {
+        let (places, waiting) = (Arc::new(Semaphore::new(places_max)), Arc::new(Semaphore::new(WAITING_MAX)));
+        Self { slots: places, slots_max: places_max, waiting }
+    }
+
+    /// Returns the current idle timeout.
+    pub(super) fn idle_timeout(&self) -> Duration {
+        if self.slots.available_permits() == 0 { HEAD_TIMEOUT_WHEN_FULL } else { HEAD_TIMEOUT }
+    }
+
+    /// Reserves a position in the waiting queue. Call this before accepting a connection.
+    pub(super) async fn join_queue(&self) -> Option<OwnedSemaphorePermit> {
+        self.waiting.clone().acquire_owned().await.ok()
+    }
+
+    /// Waits for a connection slot. Returns `None` if none becomes free within `SLOT_TIMEOUT`.
+    pub(super) async fn acquire(&self, in_line: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
+        let place = timeout(SLOT_TIMEOUT, self.slots.clone().acquire_owned()).await;
+        drop(in_line);
+        place.ok()?.ok()
+    }
+
+    /// Waits until all connections have ended, including accepted ones that are still waiting for a slot.
+    pub(super) async fn wait_until_empty(&self) {
+        let all = |places: usize| u32::try_from(places).unwrap_or(u32::MAX);
+        let _nobody_waits = self.waiting.acquire_many(all(WAITING_MAX)).await;
+        let _ = self.slots.acquire_many(all(self.slots_max)).await;
+    }
+
+    /// Returns the message for a rejected client.
+    pub(super) fn reason(&self) -> String {
+        format!("all {} client connections of this node are in use", self.slots_max)
+    }
+
+    /// Sends a 503 response and closes the connection.
+    pub(super) async fn reject(&self, mut stream: TcpStream) {
+        let text = format!("Service Unavailable\n\n{}. Try again, or use another node.\n", self.reason());
+        let head =
+            "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 10\r\nConnection: close\r\nContent-Type: text/plain\r\n";
+        let response = format!("{head}Content-Length: {}\r\n\r\n{text}", text.len());
+        let talk = async {
+            // Read the request first. Closing with unread input would reset the connection and discard the response.
+            let _ = stream.read(&mut [0; 4096]).await;
+            stream.write_all(response.as_bytes()).await?;
+            stream.shutdown().await
+        };
+        let _ = timeout(REJECTION_TIMEOUT, talk).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn shutdown_waits_for_accepted_connections() {
+        let limiter = ConnectionLimiter::new(2);
+        let in_line = limiter.join_queue().await.unwrap();
+        assert!(limiter.wait_until_empty().now_or_never().is_none(), "it has no place yet");
+        let place = limiter.acquire(in_line).await.unwrap();
+        assert!(limiter.wait_until_empty().now_or_never().is_none(), "it is served");
+        drop(place);
+        limiter.wait_until_empty().await;
+    }
+}

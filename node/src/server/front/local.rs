@@ -1,0 +1,204 @@
+//! Serves package requests that arrive on the central proxy port, one at a time. After each response, the connection
+//! returns to `Front`.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use http::header::CONNECTION;
+use http::{HeaderMap, Request, Version};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::head::Head;
+use super::login::Scope;
+use super::package::is_package;
+use crate::os::sendfile::SendfileStream;
+use crate::server::client::{Client, ClientService, HEAD_BYTES_MAX, NodeFailure};
+use crate::server::pipeline::Pipeline;
+
+/// The number of bytes of later requests that are read while a response is being sent.
+const NEXT_MAX: usize = 16 * 1024;
+
+/// The number of bytes that are read in one call.
+const READ_MAX: usize = 4096;
+
+pub(super) struct LocalClient {
+    client: Arc<Client>,
+    pipeline: Arc<Pipeline>,
+}
+
+/// The result of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ServeOutcome {
+    /// The connection stays open for the next request.
+    KeepAlive,
+    /// The connection must be closed.
+    Close,
+    /// The client is not permitted, or the node could not get the file. Nothing has been sent.
+    NotServed,
+}
+
+impl LocalClient {
+    pub(super) fn new(
+        service: &Arc<ClientService>,
+        address: IpAddr,
+        here: SocketAddr,
+        stream: &SendfileStream,
+    ) -> Self {
+        let client = Client::of(service.clone(), address, Some(here), None, stream.outbox());
+        Self { pipeline: Pipeline::new(client.clone()), client }
+    }
+
+    /// Serves a request that has no body and whose headers have already been read.
+    pub(super) async fn respond(&self, stream: &mut SendfileStream, head: &Bytes) -> ServeOutcome {
+        if !self.client.permitted {
+            return ServeOutcome::NotServed;
+        }
+        self.pipeline.clear_unless_next(head);
+        let served = OnceLock::new();
+        let one = SingleRequestStream {
+            stream,
+            pipeline: &self.pipeline,
+            address: self.client.address,
+            head,
+            sent: 0,
+            next: Vec::new(),
+        };
+        let service = service_fn(|request: Request<Incoming>| {
+            let may_stay = request.version() == Version::HTTP_11 && !is_last(request.headers());
+            let served = &served;
+            self.pipeline.handle(request).map(move |answered| {
+                let Ok(response) = answered;
+                let become_of_it = match response.extensions().get::<NodeFailure>() {
+                    Some(NodeFailure) => ServeOutcome::NotServed,
+                    None if may_stay && !is_last(response.headers()) => ServeOutcome::KeepAlive,
+                    None => ServeOutcome::Close,
+                };
+                match served.get_or_init(|| become_of_it) {
+                    ServeOutcome::NotServed => Err(io::Error::other("the node did not produce a response")),
+                    _ => Ok(response),
+                }
+            })
+        });
+        let mut connection = http1::Builder::new()
+            .title_case_headers(true)
+            .half_close(false)
+            .header_read_timeout(None)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .serve_connection(TokioIo::new(one), service);
+        let mut is_told = false;
+        let ended = poll_fn(|cx| {
+            let ended = connection.poll_without_shutdown(cx);
+            // Stop hyper after this response. The headers are already written, so it cannot add `Connection: close`.
+            if ended.is_pending() && served.get().is_some() && !std::mem::replace(&mut is_told, true) {
+                Pin::new(&mut connection).graceful_shutdown();
+                return connection.poll_without_shutdown(cx);
+            }
+            ended
+        })
+        .await;
+        let SingleRequestStream { stream, next, .. } = connection.into_parts().io.into_inner();
+        stream.unread(next);
+        match served.get() {
+            Some(ServeOutcome::NotServed) => ServeOutcome::NotServed,
+            Some(served) if ended.is_ok() => *served,
+            _ => ServeOutcome::Close,
+        }
+    }
+}
+
+/// Returns whether the headers contain `Connection: close`.
+fn is_last(headers: &HeaderMap) -> bool {
+    let mut options = headers.get_all(CONNECTION).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close"))
+}
+
+/// Presents a single request to hyper, and keeps any later input for the next handler.
+struct SingleRequestStream<'a> {
+    stream: &'a mut SendfileStream,
+    pipeline: &'a Pipeline,
+    address: IpAddr,
+    head: &'a [u8],
+    /// The number of bytes of `head` that hyper has read.
+    sent: usize,
+    /// The bytes that follow `head`. They begin with the requests that are queued in `pipeline`.
+    next: Vec<u8>,
+}
+
+impl SingleRequestStream<'_> {
+    /// Queues the package requests that have arrived. They must have the same server and login as the current request,
+    /// because the central proxy's permission covers nothing else.
+    fn enqueue_new(&self) {
+        let Some((current, _)) = Head::read(self.head) else { return };
+        let server = |head: &Head<'_>| Scope::of(head, self.address).server;
+        let is_permitted = |head: &Head<'_>| server(head) == server(&current);
+        let accepts = |head: &[u8]| Head::read(head).is_some_and(|(head, _)| is_package(&head) && is_permitted(&head));
+        self.pipeline.enqueue(self.next.get(self.pipeline.queued_bytes()..).unwrap_or_default(), accepts);
+    }
+}
+
+impl AsyncRead for SingleRequestStream<'_> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let unsent = &self.head[self.sent..];
+        if !unsent.is_empty() {
+            let len = unsent.len().min(buf.remaining());
+            buf.put_slice(&unsent[..len]);
+            self.sent += len;
+            return Poll::Ready(Ok(()));
+        }
+        let before = self.next.len();
+        while self.next.len() < NEXT_MAX {
+            let mut space = [MaybeUninit::uninit(); READ_MAX];
+            let mut next = ReadBuf::uninit(&mut space);
+            if Pin::new(&mut *self.stream).poll_read(cx, &mut next)?.is_pending() {
+                break;
+            }
+            if next.filled().is_empty() {
+                // The client has disconnected.
+                return Poll::Ready(Ok(()));
+            }
+            self.next.extend_from_slice(next.filled());
+        }
+        if self.next.len() > before {
+            self.enqueue_new();
+        }
+        self.pipeline.start_queued(cx);
+        Poll::Pending
+    }
+}
+
+impl AsyncWrite for SingleRequestStream<'_> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.stream).poll_write_vectored(cx, bytes)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.stream).poll_shutdown(cx)
+    }
+}

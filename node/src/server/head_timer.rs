@@ -1,0 +1,96 @@
+//! The timeout for a request's headers. hyper restarts its timer for every request, and rearming a runtime timer that
+//! often measurably slows memory hits. Each connection therefore has one timer and rechecks the deadline when it fires.
+//! The deadline is shorter while the node is at its connection limit.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use hyper::rt::{self, Timer};
+use parking_lot::Mutex;
+use tokio::time::Sleep;
+
+use super::connection_limit::{ConnectionLimiter, HEAD_TIMEOUT, HEAD_TIMEOUT_WHEN_FULL};
+
+/// The timer of one connection. It supports only one wait at a time.
+#[derive(Clone)]
+pub(super) struct HeadTimer {
+    sleep: Arc<Mutex<Pin<Box<Sleep>>>>,
+    limiter: ConnectionLimiter,
+}
+
+impl HeadTimer {
+    pub(super) fn new(limiter: ConnectionLimiter) -> Self {
+        Self { sleep: Arc::new(Mutex::new(Box::pin(tokio::time::sleep(HEAD_TIMEOUT_WHEN_FULL)))), limiter }
+    }
+}
+
+impl Timer for HeadTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn rt::Sleep>> {
+        self.sleep_until(self.now() + duration)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn rt::Sleep>> {
+        Box::pin(Wait { deadline, timeout: self.clone() })
+    }
+
+    fn now(&self) -> Instant {
+        tokio::time::Instant::now().into_std()
+    }
+}
+
+struct Wait {
+    deadline: Instant,
+    timeout: HeadTimer,
+}
+
+impl rt::Sleep for Wait {}
+
+impl Future for Wait {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let deadline = tokio::time::Instant::from_std(self.deadline);
+        let HeadTimer { sleep, limiter } = &self.timeout;
+        let mut sleep = sleep.lock();
+        if sleep.deadline() > deadline {
+            sleep.as_mut().reset(deadline);
+        }
+        loop {
+            ready!(sleep.as_mut().poll(cx));
+            let now = tokio::time::Instant::now();
+            let deadline = deadline - (HEAD_TIMEOUT - limiter.idle_timeout());
+            if now >= deadline {
+                return Poll::Ready(());
+            }
+            sleep.as_mut().reset(deadline.min(now + HEAD_TIMEOUT_WHEN_FULL));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_wait_ends_at_its_own_deadline() {
+        let start = tokio::time::Instant::now();
+        let timer = HeadTimer::new(ConnectionLimiter::new(1));
+        for (after, wait) in [(60, 60), (90, 30), (190, 100), (191, 1)] {
+            timer.sleep(Duration::from_secs(wait)).await;
+            assert_eq!(start.elapsed().as_secs(), after);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_wait_does_not_affect_next_deadline() {
+        let start = tokio::time::Instant::now();
+        let timer = HeadTimer::new(ConnectionLimiter::new(1));
+        let first = timer.sleep(Duration::from_secs(60));
+        assert!(tokio::time::timeout(Duration::from_secs(50), first).await.is_err());
+        timer.sleep(Duration::from_secs(60)).await;
+        assert_eq!(start.elapsed().as_secs(), 110);
+    }
+}

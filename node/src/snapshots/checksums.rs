@@ -1,0 +1,271 @@
+//! Determines the checksum that a client expects for a file, based on the metadata that the client has, and decides
+//! what to serve when upstream's content does not match.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::{ClientConnection, Snapshots};
+use crate::content::{Digest, Url};
+use crate::family::{
+    Class, Classification, ExpectedContent, VersionSelector, checksum_file_url, classify, has_version,
+};
+use crate::fetch::Download;
+use crate::os::tasks;
+use crate::repository::{ExpectedChecksum, root};
+use crate::rules::packages::RequestDirectives;
+use crate::store::Entry;
+
+/// The top-level metadata that is being served to a client.
+pub(crate) enum ServedMetadata<'a> {
+    Stored(&'a Entry),
+    Growing(&'a Arc<Download>),
+    /// The response is passed through, so the node does not know its content.
+    Passed,
+}
+
+/// What to serve after upstream has contradicted an expected checksum.
+pub(crate) enum Reconsidered {
+    /// The newest known checksum is enforced.
+    Enforced(ExpectedContent),
+    /// Every source contradicts the newest known checksum. The client gets what upstream sends, as it would without a
+    /// node, but only content that matches is stored, because the rest may have been damaged in transit.
+    Disputed(ExpectedContent),
+}
+
+/// How long a request for an installer file waits for the checksum list, which is small. After that, the checksums that
+/// are already known apply.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a package request waits for the revalidation of top-level metadata. The revalidation continues after the
+/// timeout.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Snapshots {
+    /// Returns the content that a client expects at `url`, whose classification is `classification`. This is the
+    /// content listed in the client's metadata if that is known. Otherwise it is the current version, or any version if
+    /// the file is immutable.
+    pub(crate) async fn expected_content(
+        &self,
+        url: &Url,
+        classification: &Classification,
+        client: Option<ClientConnection>,
+    ) -> ExpectedContent {
+        let expected = classification.expected_content();
+        // A machine that is being installed may not have read the checksum list that was once served to its address.
+        let client = client.filter(|_| !classification.is_installer);
+        let (generations, is_package) = (&self.handles().options.generations, expected.class == Class::Package);
+        let of_client = |root: &Url| self.state.client_roots.get(client?, root);
+        let of_connection = |root: &Url| self.state.client_roots.of_connection(client?, root);
+        // The checksum that prefixes a file name in `repodata` may be wrong. Only `repomd.xml` is authoritative.
+        if expected.class.is_repository_content()
+            && (classification.digest.is_none() || classification.may_be_misnamed())
+        {
+            // Other clients at the same address may have different indexes. For a package, metadata recorded only by
+            // address therefore applies only if the current generation does not list the package.
+            let mut checksum = if is_package { generations.expected_checksum(url, of_connection).await } else { None };
+            if checksum.is_none() && (!is_package || generations.root_of(url).is_none()) {
+                checksum = generations.expected_checksum(url, of_client).await;
+            }
+            if let Some(checksum) = checksum
+                && !(is_package && self.is_disputed(url, &checksum).await)
+            {
+                return expected.with_checksum(&checksum);
+            }
+        }
+        let is_open = is_package
+            && classification.digest.is_none()
+            && (generations.varies(url) || !has_version(url) || self.is_outdated(url, client).await);
+        if is_open { ExpectedContent { selector: VersionSelector::Current, ..expected } } else { expected }
+    }
+
+    /// Returns whether the client's metadata lists a different digest for this path than that of the cached file. This
+    /// detects a stale package from an unknown mirror even when its age and length look right.
+    async fn is_outdated(&self, url: &Url, client: Option<ClientConnection>) -> bool {
+        // A cache lookup is cheaper than searching all repositories, and most of these packages are not cached.
+        let Some(entry) = self.handles().store.lookup(url.key_hash()).await.unwrap_or_default() else { return false };
+        let checksums = client.map(|client| self.checksums_by_path(url, client)).unwrap_or_default();
+        let Some(first) = checksums.first() else { return false };
+        let known = self.handles().store.with_digest(&entry, first.digest.algorithm()).await;
+        known.is_ok_and(|known| checksums.iter().any(|checksum| known.digest.as_ref() != Some(&checksum.digest)))
+    }
+
+    /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
+    /// host.
+    pub(crate) fn checksums_by_path(&self, url: &Url, client: ClientConnection) -> Vec<ExpectedChecksum> {
+        let generations = &self.handles().options.generations;
+        generations.checksums_by_path(url, |root| self.state.client_roots.get(client, root))
+    }
+
+    /// Returns whether current package indexes disagree about a package and no node has the version that the client
+    /// expects. Only upstream can then decide which content is right.
+    async fn is_disputed(&self, url: &Url, checksum: &ExpectedChecksum) -> bool {
+        let generations = &self.handles().options.generations;
+        generations.current_checksum(url).is_none()
+            && generations.root_of(url).is_some()
+            && !self.fetcher.is_cached_in_site(url, Some(checksum)).await
+    }
+
+    /// Returns whether upstream's content for an uncached package did not match the expected checksum.
+    pub(crate) async fn is_contradicted(&self, url: &Url, expected: &ExpectedContent) -> bool {
+        expected.class == Class::Package
+            && expected.digest().is_some()
+            && self.handles().contradicted.get(&expected.key(url)).is_some()
+            && self.handles().find(url, expected).await.is_none()
+    }
+
+    /// Looks up the checksum again after upstream's content did not match `with_checksum`. `classification` is the
+    /// classification of the URL alone.
+    ///
+    /// If the newest known checksum is contradicted too, the top-level metadata is revalidated. The content is disputed
+    /// if the checksum stays the same and every source has been tried or is distrusted.
+    pub(crate) async fn reconsider(
+        &self,
+        url: &Url,
+        sources: &[Url],
+        client: Option<ClientConnection>,
+        classification: &Classification,
+        promised: &ExpectedContent,
+    ) -> Reconsidered {
+        let generations = &self.handles().options.generations;
+        let mut current = self.expected_content(url, classification, None).await;
+        if self.is_contradicted(url, &current).await {
+            if let Some(root) = generations.root_of(url) {
+                self.revalidate(&root, RequestDirectives { revalidate: true, ..RequestDirectives::default() }).await;
+            }
+            let newest = self.expected_content(url, classification, None).await;
+            if newest.digest() == current.digest() {
+                let key = current.key(url);
+                let sources = self.handles().options.all_sources(url, sources.to_vec());
+                // A source is distrusted if it has recently sent content that did not match its checksum.
+                let are_distrusted = || sources.iter().all(|source| self.handles().upstreams.is_distrusted(source));
+                let are_all_asked = self.handles().contradicted.get(&key).unwrap_or_default();
+                if are_all_asked || are_distrusted() {
+                    return Reconsidered::Disputed(newest);
+                }
+                // The metadata still lists this checksum, so try upstream again.
+                self.handles().contradicted.remove(&key);
+            }
+            current = newest;
+        }
+        // The generation recorded for the client lists different content. Drop the record, because the client may have
+        // fetched a newer generation elsewhere.
+        if current.digest() != promised.digest()
+            && let Some((client, root)) = client.zip(generations.root_of(url))
+        {
+            self.state.client_roots.record(client, &root, None);
+        }
+        Reconsidered::Enforced(current)
+    }
+
+    /// Returns the digest that the client's metadata lists for a package, if `expected` does not enforce one. A copy
+    /// that upstream has not confirmed must not be served against this digest.
+    pub(crate) async fn unenforced_digest(
+        &self,
+        url: &Url,
+        expected: &ExpectedContent,
+        client: Option<ClientConnection>,
+    ) -> Option<Digest> {
+        if expected.class != Class::Package || expected.digest().is_some() {
+            return None;
+        }
+        let of_client = |root: &Url| self.state.client_roots.get(client?, root);
+        self.handles().options.generations.expected_checksum(url, of_client).await.map(|checksum| checksum.digest)
+    }
+
+    /// Refreshes the metadata that lists the requested file. A client that requests a package without having fetched
+    /// top-level metadata on that connection may have newer indexes from elsewhere. Such revalidations are rate-limited
+    /// per connection.
+    pub(crate) async fn follow_root(&self, url: &Url, classified: &Classification, client: Option<ClientConnection>) {
+        if classified.is_installer {
+            return self.update_digest(url, classified).await;
+        }
+        let is_followed = classified.class == Class::Package;
+        let Some(client) = client.filter(|_| is_followed) else { return };
+        let Some(root) = self.handles().options.generations.root_of(url) else { return };
+        let now = self.handles().clock.now();
+        if self.state.client_roots.of_connection(client, &root).is_some() {
+            return;
+        }
+        let Some(_others_wait) = self.state.followed.begin(client, &root, now).await else { return };
+        let is_silent = self.state.followed.is_silent(&root, now);
+        let snapshots = self.clone();
+        let following = tasks::spawn("follow", async move {
+            let mut revalidation = pin!(snapshots.revalidate(&root, RequestDirectives::default()));
+            let answered = timeout(FOLLOW_TIMEOUT, &mut revalidation).await;
+            snapshots.state.followed.end(&root, answered == Ok(true), snapshots.handles().clock.now());
+            if answered.is_err() {
+                revalidation.await;
+            }
+        });
+        if !is_silent {
+            let _ = timeout(FOLLOW_TIMEOUT, following).await;
+        }
+    }
+
+    /// Revalidates the checksum list for an installer file. The node has to fetch the list itself, because firmware and
+    /// boot loaders request kernels and images without it. If no list is known and the file is not cached yet, the
+    /// default list of the installer tree is tried.
+    async fn update_digest(&self, url: &Url, classified: &Classification) {
+        let (fetcher, generations) = (&self.fetcher, &self.handles().options.generations);
+        let mut list = generations.root_of(url);
+        if list.is_none() && fetcher.handles().find(url, &classified.expected_content()).await.is_none() {
+            list = checksum_file_url(url);
+        }
+        let Some(list) = list else { return };
+        // After a timeout the fetch continues, so that the next request can use its result.
+        let answered = timeout(LIST_TIMEOUT, self.revalidate(&list, RequestDirectives::default())).await.is_ok();
+        // If upstream has removed the list, its checksums no longer apply.
+        if answered
+            && generations.knows(&list)
+            && fetcher.handles().find(&list, &classify(&list).expected_content()).await.is_none()
+        {
+            generations.forget(&list);
+        }
+    }
+
+    /// Returns the name of the most recently requested configured repository whose top-level metadata this client has.
+    pub(crate) fn repository_of(&self, client: ClientConnection) -> Option<String> {
+        let views = self.handles().options.generations.views().into_iter();
+        let used = views.filter(|view| self.state.client_roots.get(client, &view.url).is_some());
+        let classification = used
+            .filter_map(|used| Some((used.requested_at, self.handles().options.repos.name_of(&used.url)?.to_owned())));
+        classification.max().map(|(_, name)| name)
+    }
+
+    /// Records that a client received or revalidated top-level metadata, because it will next request the files listed
+    /// there.
+    pub(crate) fn record_served(&self, client: Option<ClientConnection>, url: &Url, root: ServedMetadata<'_>) {
+        let Some(client) = client.filter(|_| root::locate(url).is_some()) else { return };
+        self.handles().options.generations.record_request(url, self.handles().clock.now());
+        let note = |object| self.state.client_roots.record(client, url, object);
+        match root {
+            ServedMetadata::Stored(entry) => {
+                note(Some(entry.object.0));
+                // Rebuild the parsed record of the metadata if it has been lost from disk.
+                let Some(reading) = self.handles().options.generations.reparse_if_needed(url, entry.object.0) else {
+                    return;
+                };
+                let (snapshots, key) = (self.clone(), entry.key);
+                tasks::spawn("relearn", async move {
+                    if let Some(entry) = snapshots.handles().store.lookup(key).await.unwrap_or_default() {
+                        snapshots.fetcher.read_metadata(&entry, reading).await;
+                    }
+                });
+            }
+            ServedMetadata::Growing(download) => {
+                note(None);
+                // The content ID will be known before the client has received the last byte.
+                let (snapshots, download, root) = (self.clone(), download.clone(), url.clone());
+                tasks::spawn("handed", async move {
+                    if let Some(entry) = download.stored().await {
+                        snapshots.state.client_roots.record(client, &root, Some(entry.object.0));
+                    }
+                });
+            }
+            ServedMetadata::Passed => note(None),
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! Manages disk space: evicts the least valuable objects to enforce the size limit and the file system's free reserve,
+//! and reports disk problems once.
+
+use std::collections::HashSet;
+use std::io::{self, ErrorKind};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::MutexGuard;
+
+use super::eviction::{self, Capacity, Copies, EvictionCandidate, Tier};
+use super::files::Files;
+use super::index::{Change, UnreferencedFiles};
+use super::{Entry, Inner, ObjectId, ObjectPlan, PartialObject, Store};
+use crate::config::CacheSize;
+use crate::content::KeyHash;
+use crate::fault::{Cause, ErrorSource, Fault};
+use crate::os::{disk, entropy};
+
+/// Number of entries in an eviction sample.
+const SAMPLE: usize = 64;
+
+/// Number of large objects that are added to each sample.
+const LARGE_SAMPLE: usize = 16;
+
+/// Maximum number of samples drawn to find an object that is superseded or that another node also holds.
+const SAMPLES_MAX: usize = 4;
+
+/// Maximum number of keys evicted in one step, which takes one index write. Other downloads wait for that step.
+const EVICTED_MAX: usize = 128;
+
+/// Maximum number of eviction steps that a download waits for.
+const BLOCKING_STEPS_MAX: usize = 2;
+
+/// Bytes to evict when a write fails with a full disk although the file system reports free space.
+const DISK_FULL_EVICTION_BYTES: u64 = 8 * 1024 * 1024;
+
+/// How long `is_ready_for` waits for the `evicting` lock. Reserving space takes less than this; an eviction can take
+/// longer.
+const RESERVE_TIME_MAX: Duration = Duration::from_millis(1);
+
+/// Runs the background eviction thread until the store is closed.
+pub(super) fn run(store: &Weak<Inner>, calls: &Receiver<()>) {
+    while calls.recv().is_ok() {
+        let Some(store) = store.upgrade().map(Store) else { return };
+        store.evict_surplus();
+    }
+}
+
+impl Store {
+    /// Returns whether [`Self::begin`] could start a download of this size without waiting for the disk.
+    pub fn is_ready_for(&self, bytes: u64) -> bool {
+        let is_free = self.0.evicting.try_lock_for(RESERVE_TIME_MAX).is_some();
+        let is_well = is_free && self.degraded().is_none() && self.is_in_place();
+        is_well && self.capacity().is_ok_and(|capacity| capacity.surplus(bytes) == 0)
+    }
+
+    /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit.
+    /// Blocks.
+    pub fn begin(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
+        let begin = || {
+            self.recover_location()?;
+            let growing = self.reserve(plan)?;
+            growing.try_disk().map(|()| growing)
+        };
+        let began = begin();
+        self.record_write_result(began.as_ref().err());
+        began
+    }
+
+    /// Creates a placeholder for a download that [`Self::begin`] refused. It stores nothing, so readers must obtain the
+    /// content elsewhere.
+    pub fn begin_refused(&self, plan: ObjectPlan, why: Fault) -> Arc<PartialObject> {
+        PartialObject::refused(self, plan, why)
+    }
+
+    /// Frees and reserves disk space for a download.
+    fn reserve(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
+        let _one_at_a_time = self.evicting();
+        let least = plan.total.or_else(|| self.0.oversized.get(&plan.key)).unwrap_or(0);
+        self.free_space(least, Tier::LAST).map(|()| PartialObject::begin(self, plan))
+    }
+
+    /// Frees space for an object that a peer also holds, without evicting anything that only this node holds. Returns
+    /// false if that is not possible. Blocks.
+    pub fn make_space_for_duplicate(&self, key: &KeyHash, bytes: u64) -> bool {
+        let is_duplicate = self.0.watcher.get().is_some_and(|watcher| watcher.copies(key) != Copies::Sole);
+        let _one_at_a_time = self.evicting();
+        !is_duplicate || self.free_space(bytes, Tier::Kept(Copies::Duplicate)).is_ok()
+    }
+
+    pub(super) fn limit_bytes(&self) -> u64 {
+        let limit = match self.0.size {
+            CacheSize::Bytes(bytes) => bytes,
+            CacheSize::Percent(percent) => {
+                disk::space(self.0.files.root()).map_or(0, |space| space.total / 100 * u64::from(percent))
+            }
+        };
+        limit.min(self.0.size_max)
+    }
+
+    /// Sets the number of bytes that other modules store under the cache directory. They count towards the size limit.
+    pub fn set_external_bytes(&self, bytes: u64) {
+        self.0.aside_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes that can be evicted: objects and interrupted downloads.
+    pub(super) fn evictable_bytes(&self) -> u64 {
+        self.0.index.bytes() + self.partials().leftover_bytes()
+    }
+
+    /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
+    pub(super) fn unevictable_bytes(&self) -> u64 {
+        self.0.growing_bytes.load(Ordering::Relaxed) + self.0.aside_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn grow(&self, by: u64) {
+        self.0.growing_bytes.fetch_add(by, Ordering::Relaxed);
+    }
+
+    pub(super) fn shrink(&self, by: u64) {
+        self.0.growing_bytes.fetch_sub(by, Ordering::Relaxed);
+    }
+
+    /// Remembers that the download of this key, whose length is unknown, needs at least `least_valuable` bytes.
+    pub(super) fn remember_oversized(&self, key: KeyHash, least: u64) {
+        self.0.oversized.insert(key, least);
+    }
+
+    /// Reserves more disk space for a download of unknown length. Blocks.
+    pub(super) fn reserve_more(&self, bytes: u64) -> Result<(), Fault> {
+        let _one_at_a_time = self.evicting();
+        let made = self.free_space(bytes, Tier::LAST);
+        self.record_write_result(made.as_ref().err());
+        made.map(|()| self.grow(bytes))
+    }
+
+    /// Records the outcome of a write. Logs only when a disk problem begins or ends.
+    pub(super) fn record_write_result(&self, fault: Option<&Fault>) {
+        if fault.is_some_and(|fault| fault.error_source != ErrorSource::Disk) {
+            return;
+        }
+        let reason = fault.map(ToString::to_string);
+        let before = std::mem::replace(&mut *self.degraded(), reason.clone());
+        match (before, reason) {
+            (None, Some(reason)) => tracing::error!(
+                "new files are served without being cached: {reason}. Free disk space or repair {}",
+                self.0.files.root().display()
+            ),
+            (Some(_), None) => tracing::info!("new files are being cached again"),
+            _ => {}
+        }
+    }
+
+    /// Checks whether a disk problem has been resolved, and clears the degraded state if so.
+    pub(super) fn retry_disk(&self) {
+        if self.degraded().is_none() {
+            return;
+        }
+        // `Files::create` also restores individual directories that are missing.
+        let written = self.recover_location().and_then(|()| Files::create(self.0.files.root()).map(drop));
+        let _one_at_a_time = self.evicting();
+        self.record_write_result(written.and_then(|()| self.free_space(0, Tier::LAST)).err().as_ref());
+    }
+
+    pub(super) fn capacity(&self) -> Result<Capacity, Fault> {
+        Ok(Capacity {
+            stored: self.evictable_bytes(),
+            unmovable: self.unevictable_bytes(),
+            limit: self.limit_bytes(),
+            space: disk::space(self.0.files.root()).map_err(|e| Fault::disk("the file system", &e))?,
+        })
+    }
+
+    /// Evicts objects from tiers up to `last` until `incoming` more bytes fit within the size limit and the file
+    /// system's reserve. Nothing is evicted for a download that cannot fit anyway.
+    ///
+    /// A download is waiting, so this evicts only what that download needs, in a limited number of steps. The
+    /// background thread removes any other excess, for example after the limit was lowered.
+    pub(super) fn free_space(&self, incoming: u64, last: Tier) -> Result<(), Fault> {
+        let before = self.capacity()?;
+        let (mut room, mut evicted) = (before, 0);
+        for step in 0..10_000 {
+            let surplus = room.surplus(incoming);
+            if surplus == 0 {
+                return Ok(());
+            }
+            if surplus > room.stored {
+                return Err(Fault::new(match room.largest_fit_on_disk() {
+                    0 => {
+                        let (free, reserve) = (room.space.free >> 20, room.space.reserve() >> 20);
+                        let detail = format!("{free} MiB are free, and {reserve} MiB are reserved for other programs");
+                        Cause::DiskFull { detail: detail.into() }
+                    }
+                    _ => Cause::TooLarge { limit: room.largest_fit() },
+                }));
+            }
+            let needed = surplus.saturating_sub(before.surplus(0));
+            if needed == 0 || last == Tier::LAST && step == BLOCKING_STEPS_MAX {
+                self.evict_in_background();
+                return Ok(());
+            }
+            let mut freed = self.evict(needed, last)?;
+            if freed == 0 {
+                // Pending entries cannot be evicted, so wait until they are written.
+                self.flush();
+                freed = self.evict(needed, last)?;
+            }
+            if freed == 0 {
+                let detail = format!("{needed} more bytes are needed, but nothing more can be evicted");
+                return Err(Fault::new(Cause::DiskFull { detail: detail.into() }));
+            }
+            tracing::debug!(freed, incoming, ?room, "freed disk space");
+            evicted += freed;
+            room = self.capacity()?.surplus_after_eviction(&before, evicted);
+        }
+        Ok(())
+    }
+
+    /// Wakes the background eviction thread.
+    pub(super) fn evict_in_background(&self) {
+        if let Some(evictor) = &*self.0.evictor.lock() {
+            // A full queue means that a wake-up is already pending.
+            let _ = evictor.queue.try_send(());
+        }
+    }
+
+    /// Wakes the eviction thread if the cache exceeds its size. That thread gives up while the remaining objects are in
+    /// use or not yet in the index, so the writer thread repeats this check after each batch, and once a minute.
+    pub(super) fn enforce_limit(&self) {
+        if self.evictable_bytes() + self.unevictable_bytes() > self.limit_bytes() {
+            self.evict_in_background();
+        }
+    }
+
+    /// Evicts in steps until the cache is within its limits or nothing more can be evicted.
+    fn evict_surplus(&self) {
+        while self.0.evictor.lock().is_some() {
+            let _one_at_a_time = self.evicting();
+            let Ok(capacity) = self.capacity() else { return };
+            let surplus = capacity.surplus(0);
+            let is_possible = surplus > 0 && surplus <= capacity.stored;
+            if !is_possible || !self.evict(surplus, Tier::LAST).is_ok_and(|freed| freed > 0) {
+                return;
+            }
+        }
+    }
+
+    /// Runs `write`. If the disk is full, evicts some objects and retries once. This can happen despite reported free
+    /// space, when inodes or the user's quota are exhausted.
+    pub(super) fn write_with_eviction<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        let written = write();
+        let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+        if !written.as_ref().is_err_and(is_full) {
+            return written;
+        }
+        let gave_way = {
+            let _one_at_a_time = self.evicting();
+            self.evict(DISK_FULL_EVICTION_BYTES, Tier::LAST).is_ok_and(|freed| freed > 0)
+        };
+        if gave_way { write() } else { written }
+    }
+
+    /// Deletes leftovers if there are any. Otherwise evicts the least valuable objects of random samples until `needed`
+    /// bytes are freed or the batch is full. Returns the number of bytes freed.
+    fn evict(&self, needed: u64, last: Tier) -> Result<u64, Fault> {
+        let left = self.drop_leftovers(needed);
+        if left > 0 {
+            return Ok(left);
+        }
+        let (mut batch, mut copies) = (Vec::new(), Vec::new());
+        let (mut freed, mut evicted) = (0, 0);
+        while freed < needed && batch.len() < EVICTED_MAX {
+            let going = match self.eviction_candidates(needed - freed, last) {
+                Ok(going) => going,
+                Err(fault) if batch.is_empty() => return Err(fault),
+                Err(_) => break,
+            };
+            if going.is_empty() {
+                break;
+            }
+            freed += going.iter().map(|entry| entry.size.max(1)).sum::<u64>();
+            evicted += going.len() as u64;
+            for entry in going {
+                let keys = [Some(entry.key), self.digest_key_evicted_with(&entry)];
+                let _order = self.lock_order();
+                for key in keys.into_iter().flatten() {
+                    copies.push((entry.object, key));
+                    // Hide the entry from lookups and from the next sample.
+                    let removal = Change::Remove(key);
+                    self.make_visible(&removal);
+                    self.0.hot.remove(&key);
+                    batch.push(removal);
+                }
+            }
+        }
+        if batch.is_empty() {
+            return Ok(0);
+        }
+        match self.0.commit(&batch) {
+            Err(Fault { cause: Cause::DiskFull { .. }, .. }) => self.evict_from_full_disk(&batch, copies)?,
+            // If the commit fails, the entries become visible again.
+            committed => committed.inspect_err(|_| self.0.index.clear_pending(&batch))?,
+        }
+        self.0.evictions.fetch_add(evicted, Ordering::Relaxed);
+        Ok(freed)
+    }
+
+    /// Deletes the files before updating the index, which needs free space even to remove an entry. This is crash-safe,
+    /// because an entry without its object is treated as a miss.
+    fn evict_from_full_disk(&self, batch: &[Change], copies: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
+        let going: HashSet<_> = copies.iter().map(|(object, _)| *object).collect();
+        self.0.delete(&UnreferencedFiles { entries: copies, objects: Vec::new() });
+        // An object with another key still has that key's entry file, so it is not an orphan.
+        let deleted = self.0.files.remove_orphans(|| self.lock_naming(), |object| !going.contains(object));
+        deleted.map_err(|e| Fault::disk("evicting objects", &e)).and_then(|()| self.0.commit(batch)).inspect_err(|_| {
+            // The files are already deleted, so let the writer thread retry the index update.
+            let order = self.lock_order();
+            batch.iter().for_each(|change| self.change(&order, change.clone()));
+        })
+    }
+
+    /// Selects objects to evict from random samples, up to `needed` bytes. They come from the less valuable half of a
+    /// single tier, which is no later than `last`.
+    fn eviction_candidates(&self, needed: u64, last: Tier) -> Result<Vec<Arc<Entry>>, Fault> {
+        let watcher = self.0.watcher.get();
+        let samples = if watcher.is_none_or(|watcher| watcher.is_alone()) { 1 } else { SAMPLES_MAX };
+        let mut found = Vec::new();
+        for _ in 0..samples {
+            let (tier, least) = self.sample_candidates(last)?;
+            if found.is_empty() || tier < Tier::LAST {
+                found = least;
+            }
+            if tier < Tier::LAST {
+                break;
+            }
+        }
+        let mut bytes = 0;
+        found.retain(|entry| {
+            let is_wanted = bytes < needed;
+            bytes += entry.size.max(1);
+            is_wanted
+        });
+        Ok(found)
+    }
+
+    /// Draws a random sample and returns its earliest tier and the less valuable half of that tier.
+    fn sample_candidates(&self, last: Tier) -> Result<(Tier, Vec<Arc<Entry>>), Fault> {
+        let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
+        let may_go = |entry: &Arc<Entry>| {
+            let in_use = self.0.hot.peek(&entry.key).is_some_and(|hot| hot.is_in_use());
+            // Eviction writes to the index directly and would overtake an entry that is waiting for the writer thread.
+            // The writer would then restore that entry after its space had been given to another download.
+            let is_unwritten = self.0.index.has_pending_reference(&entry.object);
+            !(in_use || is_unwritten || self.is_kept_by_url(entry))
+        };
+        let from = KeyHash(entropy::random_bytes());
+        let large = self.0.large.sample(from, LARGE_SAMPLE);
+        let large = large.iter().filter_map(|key| self.0.index.look_up(key).ok()?).filter(&may_go);
+        let mut sample: Vec<_> = large.collect();
+        let drawn = sample.len();
+        self.0.index.walk(from, |entry| {
+            if may_go(&entry) && sample[..drawn].iter().all(|large| large.key != entry.key) {
+                sample.push(entry);
+            }
+            sample.len() < drawn + SAMPLE
+        })?;
+        let candidate = |entry: Arc<Entry>| {
+            let candidate = EvictionCandidate {
+                class: entry.class,
+                size: entry.size,
+                uses: entry.uses(),
+                stored_at: entry.stored_at,
+                used_at: entry.used_at(),
+                copies: watcher.map_or(Copies::Sole, |watcher| watcher.copies(&entry.key)),
+                is_superseded: watcher.is_some_and(|watcher| watcher.is_superseded(&entry)),
+            };
+            (candidate, entry)
+        };
+        Ok(eviction::least_valuable(sample.into_iter().map(candidate), last, now))
+    }
+
+    pub(super) fn evicting(&self) -> MutexGuard<'_, ()> {
+        self.0.evicting.lock()
+    }
+
+    /// Returns whether a disk problem currently keeps the store from taking new content.
+    pub fn is_degraded(&self) -> bool {
+        self.degraded().is_some()
+    }
+
+    pub(super) fn degraded(&self) -> MutexGuard<'_, Option<String>> {
+        self.0.degraded.lock()
+    }
+}

@@ -1,0 +1,156 @@
+//! A download's file, created lazily. The first piece stays in memory until more data arrives, so that disk I/O never
+//! delays the first byte of a response.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::os::mapping::Mapping;
+
+/// Holds the first piece of a download in memory until its file is created.
+#[derive(Default)]
+pub(super) struct LazyFile {
+    /// The first piece, while the file does not exist.
+    first: Mutex<Bytes>,
+    /// Held while the file is being created, which can be slow. Readers do not take this lock.
+    making: Mutex<()>,
+    made: OnceLock<CreatedFile>,
+}
+
+/// A download's file after it has been created.
+pub(super) struct CreatedFile {
+    pub(super) file: File,
+    /// Maps the whole file for zero-copy reads, if the final length is known and the file system supports mapping.
+    pub(super) mapping: Option<Arc<Mapping>>,
+}
+
+impl CreatedFile {
+    /// Wraps a file. `total` is its final length, if known.
+    pub(super) fn new(file: File, total: Option<u64>) -> io::Result<Self> {
+        let mapping = total.map(|total| Mapping::new_or_unmapped(file.try_clone()?, total)).transpose()?;
+        let mapping = mapping.filter(|mapping| mapping.is_mapped());
+        Ok(Self { file, mapping })
+    }
+}
+
+impl From<CreatedFile> for LazyFile {
+    fn from(made: CreatedFile) -> Self {
+        Self { made: made.into(), ..Self::default() }
+    }
+}
+
+impl LazyFile {
+    pub(super) fn get(&self) -> Option<&CreatedFile> {
+        self.made.get()
+    }
+
+    /// Keeps the first piece in memory. Returns false if a piece is already held, or the file exists or is being
+    /// created.
+    pub(super) fn hold(&self, piece: &Bytes) -> bool {
+        let Some(_nobody_makes_it) = self.making.try_lock() else { return false };
+        let mut first = self.first();
+        let holds = self.made.get().is_none() && first.is_empty();
+        if holds {
+            *first = piece.clone();
+        }
+        holds
+    }
+
+    /// Returns the file. If it does not exist, calls `make` with the held piece to create it. Blocks.
+    pub(super) fn get_or_create(
+        &self,
+        make: impl FnOnce(&[u8]) -> io::Result<CreatedFile>,
+    ) -> io::Result<&CreatedFile> {
+        if let Some(made) = self.made.get() {
+            return Ok(made);
+        }
+        let _one_at_a_time = self.block_creation();
+        if let Some(made) = self.made.get() {
+            return Ok(made);
+        }
+        let first = self.first().clone();
+        let made = make(&first)?;
+        let made = self.made.get_or_init(|| made);
+        // Drop the piece only after the file is visible, so that readers always find one of the two.
+        self.clear();
+        Ok(made)
+    }
+
+    /// Returns received bytes without blocking, or `None` if they must be read from the file.
+    pub(super) fn ready_bytes(&self, range: Range<u64>) -> Option<Bytes> {
+        if self.made.get().is_none() {
+            let first = self.first();
+            if let (Ok(start), Ok(end)) = (usize::try_from(range.start), usize::try_from(range.end))
+                && start <= end
+                && end <= first.len()
+            {
+                return Some(first.slice(start..end));
+            }
+        }
+        Some(self.made.get()?.mapping.as_ref()?.bytes(range))
+    }
+
+    /// Drops the piece that is held in memory.
+    pub(super) fn clear(&self) {
+        *self.first() = Bytes::new();
+    }
+
+    /// Prevents the file from being created while the guard is held.
+    pub(super) fn block_creation(&self) -> MutexGuard<'_, ()> {
+        self.making.lock()
+    }
+
+    fn first(&self) -> MutexGuard<'_, Bytes> {
+        self.first.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    fn made(first: &[u8]) -> io::Result<CreatedFile> {
+        let mut file = tempfile::tempfile()?;
+        file.write_all(first)?;
+        file.set_len(10)?;
+        CreatedFile::new(file, Some(10))
+    }
+
+    #[test]
+    fn first_piece_is_readable_before_and_after_file_creation() {
+        let late = LazyFile::default();
+        assert!(late.ready_bytes(0..1).is_none() && late.get().is_none());
+        let piece = Bytes::from_static(b"01234");
+        assert!(late.hold(&piece));
+        assert!(!late.hold(&piece), "it is held already");
+        let held = late.ready_bytes(1..3).unwrap();
+        assert_eq!((&held[..], held.as_ptr()), (&b"12"[..], piece[1..].as_ptr()), "without a copy");
+        assert!(late.ready_bytes(1..6).is_none(), "it has not come");
+        assert!(late.get_or_create(|_| Err(io::ErrorKind::StorageFull.into())).is_err());
+        assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "nothing is lost");
+        late.get_or_create(|first| {
+            assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "nobody waits for the disk");
+            assert!(!late.hold(&piece), "it would miss the file");
+            made(first)
+        })
+        .unwrap();
+        assert!(!late.hold(&piece));
+        late.get_or_create(|_| panic!("it is made once")).unwrap();
+        assert_eq!(late.ready_bytes(1..3).unwrap(), "12");
+        assert_eq!(held, "12");
+    }
+
+    #[test]
+    fn dropped_piece_can_be_replaced() {
+        let late = LazyFile::default();
+        assert!(late.hold(&Bytes::from_static(b"a")));
+        late.clear();
+        assert!(late.hold(&Bytes::from_static(b"b")));
+        assert_eq!(late.ready_bytes(0..1).unwrap(), "b");
+    }
+}

@@ -1,0 +1,102 @@
+//! Detects that the cache directory was unmounted, emptied or replaced while the node is running.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::files::Files;
+use super::leftovers::Partials;
+use super::{Store, lock};
+use crate::fault::{Cause, Fault};
+
+/// The device (`st_dev`) that held the cache directory when it was opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct CacheLocation {
+    device: Option<u64>,
+    /// The device that appears at this path if the cache's file system is unmounted. `None` for the root file system.
+    beneath: Option<u64>,
+}
+
+impl CacheLocation {
+    pub(super) fn of(root: &Path) -> Self {
+        let device = device(root);
+        let beneath = root.ancestors().map(self::device).find(|above| *above != device).flatten();
+        Self { device, beneath }
+    }
+
+    fn is_unchanged(&self, files: &Files) -> bool {
+        self.device.is_some() && device(&files.path("partial")) == self.device
+    }
+
+    /// Returns whether the cache's file system has been unmounted. Files written then would fill the wrong disk and be
+    /// hidden by the next mount.
+    fn is_unmounted(&self, root: &Path) -> bool {
+        self.beneath.is_some() && root.ancestors().find_map(device) == self.beneath
+    }
+}
+
+fn device(path: &Path) -> Option<u64> {
+    std::fs::metadata(path).ok().map(|meta| meta.dev())
+}
+
+impl Store {
+    /// Returns whether the cache directory is still on its original device. If not, a missing file does not imply
+    /// damage.
+    pub(super) fn is_in_place(&self) -> bool {
+        self.0.location.try_read().is_some_and(|place| place.is_unchanged(&self.0.files))
+    }
+
+    /// If the cache directory has been emptied or replaced, reopens it with its current contents, which blocks briefly.
+    ///
+    /// # Errors
+    /// Fails if the file system is not mounted or the directory cannot be recreated.
+    pub(super) fn recover_location(&self) -> Result<(), Fault> {
+        if self.is_in_place() {
+            return Ok(());
+        }
+        let (files, root) = (&self.0.files, self.0.files.root());
+        let mut place = self.0.location.write();
+        if place.is_unchanged(files) {
+            return Ok(());
+        }
+        if place.is_unmounted(root) {
+            let detail = format!("the file system of {} is no longer mounted", root.display());
+            return Err(Fault::new(Cause::Disk { detail: Arc::from(detail) }));
+        }
+        Files::create(root)?;
+        *self.0.lock.lock() = lock(files)?;
+        tracing::warn!(
+            "{} has been emptied or replaced; the cache continues with the current contents of the directory",
+            root.display()
+        );
+        *self.partials() = Partials::open(files);
+        self.0.hot.clear();
+        self.0.index.reopen_in_new_dir();
+        *place = CacheLocation::of(root);
+        drop(place);
+        self.refill_index();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unmounted_disk_is_distinguished_from_deleted_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("a/cache");
+        let files = Files::create(&root).unwrap();
+        let place = CacheLocation::of(&root);
+        assert!(place.is_unchanged(&files) && !place.is_unmounted(&root));
+        // Simulate a cache on a separate disk that has been unmounted.
+        let own = place.device.map(|device| device + 1);
+        let mounted = CacheLocation { device: own, beneath: place.device };
+        assert!(!mounted.is_unchanged(&files) && mounted.is_unmounted(&root));
+        std::fs::remove_dir_all(dir.path().join("a")).unwrap();
+        assert!(!place.is_unchanged(&files) && !place.is_unmounted(&root) && mounted.is_unmounted(&root));
+        // A different disk has been mounted at the same path.
+        assert!(!CacheLocation { device: own, beneath: own }.is_unmounted(&root));
+    }
+}

@@ -1,0 +1,402 @@
+//! The file of a download in progress. Several writers can fill disjoint ranges while any number of readers follow. The
+//! completed file becomes an object. An interrupted download can be resumed after a restart.
+
+mod commit;
+mod journal;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, File};
+use std::io::IoSlice;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use rustix::fs::FallocateFlags;
+
+use super::files;
+use super::hashing::ContentHasher;
+use super::lazy_file::{CreatedFile, LazyFile};
+use super::leftovers::KeyGuard;
+use super::object::ObjectPlan;
+use super::ranges::Ranges;
+use super::{ObjectId, Store};
+use crate::fault::{Cause, Fault};
+use crate::os::clock::Timestamp;
+use crate::os::mapping::Mapping;
+use crate::rules::Version;
+
+/// Maximum number of bytes in one write. The kernel stores the data in folios of up to this size, and larger folios are
+/// cheaper to write and to send. The size is limited because a virtual machine may first have to obtain large blocks of
+/// memory from its host.
+pub const WRITE_MAX: usize = 256 * 1024;
+
+/// Disk space reserved for a download of unknown length grows in powers of two up to this size, and then in multiples
+/// of this size.
+const RESERVE_STEP: u64 = 8 * 1024 * 1024;
+
+/// A partially downloaded object that can be read while it is being written.
+pub struct PartialObject {
+    store: Store,
+    plan: ObjectPlan,
+    file: LazyFile,
+    present: Mutex<Ranges>,
+    /// Held during a write, so that only the first of two writers with the same range writes it. Contains an error if
+    /// the download has ended or the store has refused it.
+    writable: Mutex<Result<(), Fault>>,
+    /// End of the contiguous data that starts at offset 0.
+    front: AtomicU64,
+    journalled: AtomicU64,
+    /// When the last journal update began, or else the download itself, in milliseconds since the Unix epoch.
+    journalled_at: AtomicU64,
+    /// Bytes reserved for this download, which count towards the cache size.
+    reserved: AtomicU64,
+    hashing: Mutex<ContentHasher>,
+    sealed: Mutex<Option<(ObjectId, u64)>>,
+    ended: AtomicBool,
+    /// When upstream confirmed that this version is current.
+    confirmed_at: Timestamp,
+    /// Must be dropped last. From then on, the file on disk counts as an interrupted download.
+    _key_guard: KeyGuard,
+}
+
+impl PartialObject {
+    /// Starts a download. The file is not created until the second piece arrives.
+    pub(super) fn begin(store: &Store, plan: ObjectPlan) -> Arc<Self> {
+        let in_hand = store.guard_key(plan.key);
+        Self::new(store, plan, LazyFile::default(), Ranges::default(), in_hand)
+    }
+
+    /// Creates a download that stores nothing. Every write fails with `why`.
+    pub(super) fn refused(store: &Store, plan: ObjectPlan, why: Fault) -> Arc<Self> {
+        let growing = Self::begin(store, plan);
+        *growing.writable.lock() = Err(why);
+        growing.ended.store(true, Ordering::Relaxed);
+        store.shrink(growing.reserved.swap(0, Ordering::Relaxed));
+        growing
+    }
+
+    /// Creates the file immediately if the disk may be failing, so that the caller can still forward the response
+    /// uncached. Blocks in that case.
+    pub(super) fn try_disk(&self) -> Result<(), Fault> {
+        let is_in_doubt = self.store.degraded().is_some() || !self.store.files().accepts_downloads();
+        if is_in_doubt { self.ensure_file().map(drop) } else { Ok(()) }
+    }
+
+    /// Returns the file, creating it if necessary. Blocks while the file is being created.
+    fn ensure_file(&self) -> Result<&CreatedFile, Fault> {
+        let made = self.store.write_with_eviction(|| self.file.get_or_create(|first| self.make(first)));
+        made.map_err(|e| Fault::disk(self.store.files().partial(&self.plan.key).display(), &e))
+            .inspect_err(|fault| self.store.record_write_result(Some(fault)))
+    }
+
+    /// Creates the file, at its final length if that is known, and writes the first piece.
+    fn make(&self, first: &[u8]) -> std::io::Result<CreatedFile> {
+        let (file, total) = (self.create()?, self.plan.total);
+        if let Some(total) = total {
+            file.set_len(total)?;
+        }
+        let made = CreatedFile::new(file, total)?;
+        // A file that is complete already needs no reservation.
+        let reserved = match total.filter(|total| *total > first.len() as u64) {
+            // Skip preallocation while the eviction thread is still freeing the space.
+            Some(total)
+                if self
+                    .store
+                    .capacity()
+                    .is_ok_and(|capacity| capacity.space.free < total && capacity.largest_fit_on_disk() >= total) =>
+            {
+                Ok(())
+            }
+            Some(total) => reserve(&made.file, total),
+            None => Ok(()),
+        };
+        if let Err(error) = reserved.and_then(|()| made.file.write_all_at(first, 0)) {
+            if self.is_named(&made.file) {
+                let _ = fs::remove_file(self.store.files().partial(&self.plan.key));
+            }
+            return Err(error);
+        }
+        Ok(made)
+    }
+
+    /// Creates a new partial file for the key. An older file may still have readers, so it is unlinked rather than
+    /// truncated.
+    fn create(&self) -> std::io::Result<File> {
+        let (files, key) = (self.store.files(), &self.plan.key);
+        let mut partials = self.store.partials();
+        if self.ended.load(Ordering::Relaxed) {
+            // The download has ended, so use an unlinked file that cannot be resumed or published.
+            let path = files.temporary_path();
+            let file = files::create_new(&path)?;
+            fs::remove_file(path)?;
+            return Ok(file);
+        }
+        let (path, journal) = (files.partial(key), files.journal(key));
+        if !partials.contains(key) {
+            match files::create_new(&path) {
+                Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
+                created => return created,
+            }
+        }
+        // Unlinking an open file is fast, which matters because other threads are waiting for the `partials` lock.
+        let _old = files::open_plain(&path);
+        for old in [&path, &journal] {
+            match fs::remove_file(old) {
+                Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
+                _ => {}
+            }
+        }
+        partials.remove(key);
+        files::create_new(&path)
+    }
+
+    fn new(store: &Store, plan: ObjectPlan, file: LazyFile, present: Ranges, in_hand: KeyGuard) -> Arc<Self> {
+        let claimed = plan.total.unwrap_or_else(|| present.bytes());
+        store.grow(claimed);
+        let hashing = ContentHasher::of(plan.digest.as_ref());
+        Arc::new(Self {
+            store: store.clone(),
+            front: AtomicU64::new(present.run_end(0)),
+            journalled: AtomicU64::new(present.bytes()),
+            journalled_at: AtomicU64::new(store.clock().now().0),
+            reserved: AtomicU64::new(claimed),
+            present: Mutex::new(present),
+            writable: Mutex::new(Ok(())),
+            hashing: Mutex::new(hashing),
+            sealed: Mutex::new(None),
+            ended: AtomicBool::new(false),
+            confirmed_at: plan.confirmed_at.unwrap_or_else(|| store.clock().now()),
+            plan,
+            file,
+            _key_guard: in_hand,
+        })
+    }
+
+    pub fn plan(&self) -> &ObjectPlan {
+        &self.plan
+    }
+
+    pub fn total(&self) -> Option<u64> {
+        self.plan.total
+    }
+
+    /// Returns the version that is being downloaded.
+    pub fn version(&self) -> Version<'_> {
+        let digest = self.plan.digest.as_ref().filter(|digest| digest.is_exact());
+        Version { headers: &self.plan.head.headers, total: self.plan.total, digest }
+    }
+
+    pub fn mapping(&self) -> Option<&Arc<Mapping>> {
+        self.file.get()?.mapping.as_ref()
+    }
+
+    /// Writes bytes and makes them visible to readers. Existing bytes are never overwritten, because they may already
+    /// have been hashed and served. Returns whether all of the bytes were new. Blocks.
+    pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<bool, Fault> {
+        let (end, mut written) = (offset.saturating_add(bytes.len() as u64), 0);
+        loop {
+            let _only_writer = self.writer()?;
+            let Some(gap) = self.missing(offset..end) else { return Ok(written == end - offset) };
+            let piece = gap.start..gap.end.min(gap.start + WRITE_MAX as u64);
+            // Both are offsets into a buffer in memory.
+            let part = |at: u64| usize::try_from(at - offset).unwrap_or(bytes.len());
+            self.write(piece.start, &[&bytes[part(piece.start)..part(piece.end)]])?;
+            written += piece.end - piece.start;
+        }
+    }
+
+    /// Like `write_at`, but for up to [`WRITE_MAX`] bytes in several buffers. The first piece of a download stays in
+    /// memory until the next piece arrives, so that clients do not wait for the disk.
+    pub fn write_parts_at(&self, offset: u64, parts: &[Bytes]) -> Result<bool, Fault> {
+        let range = offset..offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
+        let only_writer = self.writer()?;
+        if self.missing(range.clone()) != Some(range.clone()) {
+            drop(only_writer);
+            return self.write_at(offset, &parts.concat());
+        }
+        if let ([first], 0) = (parts, offset) {
+            self.reserve_until(range.end)?;
+            if self.file.hold(first) {
+                self.mark_present(range);
+                return Ok(true);
+            }
+        }
+        let parts: Vec<_> = parts.iter().map(|part| &part[..]).collect();
+        self.write(offset, &parts).map(|()| true)
+    }
+
+    /// Takes the exclusive write lock. Fails if the download no longer accepts data.
+    fn writer(&self) -> Result<MutexGuard<'_, Result<(), Fault>>, Fault> {
+        let writable = self.writable.lock();
+        writable.clone().map(|()| writable)
+    }
+
+    fn write(&self, offset: u64, parts: &[&[u8]]) -> Result<(), Fault> {
+        let end = offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
+        self.reserve_until(end)?;
+        let file = &self.ensure_file()?.file;
+        let write = || {
+            let mut slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
+            write_all_at(file, &mut slices, offset)
+        };
+        (self.store.write_with_eviction(write))
+            .map_err(|e| Fault::disk("writing a download", &e))
+            .inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
+        self.mark_present(offset..end);
+        Ok(())
+    }
+
+    /// Makes a received range visible to readers.
+    fn mark_present(&self, range: Range<u64>) {
+        let mut present = self.present();
+        present.insert(range);
+        self.front.store(present.run_end(0), Ordering::Release);
+    }
+
+    fn reserve_until(&self, end: u64) -> Result<(), Fault> {
+        match self.plan.total {
+            Some(total) if end > total => Err(Fault::new(Cause::TooLarge { limit: total })),
+            Some(_) => Ok(()),
+            None => self.reserve_space(end),
+        }
+    }
+
+    /// Reserves disk space up to `end`, in fixed steps so that eviction does not depend on how the data is split into
+    /// pieces. Only one writer calls this at a time.
+    fn reserve_space(&self, end: u64) -> Result<(), Fault> {
+        let claimed = self.reserved.load(Ordering::Relaxed);
+        if end > claimed {
+            let wanted = if end < RESERVE_STEP { end.next_power_of_two() } else { end.next_multiple_of(RESERVE_STEP) };
+            let more = wanted - claimed;
+            self.store.reserve_more(more).inspect_err(|_| self.store.remember_oversized(self.plan.key, wanted))?;
+            self.reserved.fetch_add(more, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Returns the end of the contiguous received data at `offset`, or `offset` itself if that byte is missing.
+    pub fn present_until(&self, offset: u64) -> u64 {
+        let front = self.front.load(Ordering::Acquire);
+        if offset < front { front } else { self.present().run_end(offset) }
+    }
+
+    pub fn present_bytes(&self) -> u64 {
+        self.present().bytes()
+    }
+
+    /// The first gap inside the range.
+    pub fn missing(&self, within: Range<u64>) -> Option<Range<u64>> {
+        self.present().missing(within)
+    }
+
+    /// Returns received bytes without copying or blocking. Returns `None` if they have not arrived or if
+    /// [`Self::bytes`] must copy them from the file.
+    pub fn ready_bytes(&self, range: Range<u64>) -> Option<Bytes> {
+        (self.present_until(range.start) >= range.end).then(|| self.file.ready_bytes(range))?
+    }
+
+    /// Like `ready_bytes`, but for callers that access the bytes directly. Returns `None` for mapped pages that are not
+    /// in memory, because the disk could fail to read them.
+    pub fn in_memory(&self, range: Range<u64>) -> Option<Bytes> {
+        let is_in_memory = self.mapping().is_none_or(|mapping| {
+            let (start, end) = (usize::try_from(range.start), usize::try_from(range.end));
+            start.is_ok_and(|start| end.is_ok_and(|end| mapping.is_up_to_date(&(start..end))))
+        });
+        if is_in_memory { self.ready_bytes(range) } else { None }
+    }
+
+    /// Returns received bytes that are safe to access directly. Copies them from the file if necessary, which blocks.
+    pub fn bytes(&self, range: Range<u64>) -> Result<Bytes, Fault> {
+        if let Some(bytes) = self.in_memory(range.clone()) {
+            return Ok(bytes);
+        }
+        if self.present_until(range.start) < range.end {
+            return Err(Fault::internal("the requested bytes have not arrived yet"));
+        }
+        let mut bytes = vec![0; usize::try_from(range.end - range.start).unwrap_or(0)];
+        let read = self.ensure_file()?.file.read_exact_at(&mut bytes, range.start);
+        read.map_err(|e| Fault::disk("reading a download", &e))?;
+        Ok(bytes.into())
+    }
+
+    /// Discards the received data so that the download can restart. Returns false if the download has ended or its
+    /// length is unknown. Must not be called during a write or while hashing.
+    pub fn reset(&self) -> bool {
+        if self.ended.load(Ordering::Relaxed) || self.plan.total.is_none() {
+            return false;
+        }
+        *self.present() = Ranges::default();
+        self.file.clear();
+        self.front.store(0, Ordering::Release);
+        self.journalled.store(0, Ordering::Relaxed);
+        *self.hashing() = ContentHasher::of(self.plan.digest.as_ref());
+        true
+    }
+
+    pub(super) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Returns whether the key's partial path still refers to this file. A newer download of the key may have replaced
+    /// it.
+    fn owns_path(&self) -> bool {
+        self.file.get().is_some_and(|made| self.is_named(&made.file))
+    }
+
+    fn is_named(&self, file: &File) -> bool {
+        let named = fs::metadata(self.store.files().partial(&self.plan.key));
+        matches!((named, file.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino() && a.dev() == b.dev())
+    }
+
+    /// Abandons the download and deletes its files. Existing readers can still read the received data.
+    pub fn discard(&self) {
+        let _is_made_or_not = self.file.block_creation();
+        let mut partials = self.store.partials();
+        if !self.ended.swap(true, Ordering::Relaxed) && self.owns_path() {
+            let _ = fs::remove_file(self.store.files().partial(&self.plan.key));
+            let _ = fs::remove_file(self.store.files().journal(&self.plan.key));
+            partials.remove(&self.plan.key);
+        }
+    }
+
+    fn present(&self) -> MutexGuard<'_, Ranges> {
+        self.present.lock()
+    }
+
+    fn hashing(&self) -> MutexGuard<'_, ContentHasher> {
+        self.hashing.lock()
+    }
+}
+
+impl Drop for PartialObject {
+    fn drop(&mut self) {
+        self.store.shrink(self.reserved.load(Ordering::Relaxed));
+    }
+}
+
+/// Preallocates the whole file so that a full disk is detected early. If the file system does not support
+/// preallocation, the file stays sparse.
+fn reserve(file: &File, total: u64) -> std::io::Result<()> {
+    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, total) {
+        Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS | rustix::io::Errno::INVAL) => Ok(()),
+        other => Ok(other?),
+    }
+}
+
+fn write_all_at(file: &File, mut parts: &mut [IoSlice<'_>], mut offset: u64) -> std::io::Result<()> {
+    IoSlice::advance_slices(&mut parts, 0);
+    while !parts.is_empty() {
+        match rustix::io::retry_on_intr(|| rustix::io::pwritev(file, parts, offset))? {
+            0 => return Err(std::io::ErrorKind::WriteZero.into()),
+            written => {
+                IoSlice::advance_slices(&mut parts, written);
+                offset += written as u64;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,71 @@
+//! A short list of recent failures for display, in which repeated failures are merged. The fault metrics are counted
+//! separately.
+
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
+
+use super::status::Failure;
+use crate::fault::{Cause, Fault};
+use crate::os::clock::Timestamp;
+
+/// The maximum number of failures in the list. The oldest are dropped first.
+const FAILURES_MAX: usize = 20;
+
+/// The maximum length of each text in an entry, in characters.
+const TEXT_MAX: usize = 300;
+
+/// The most recent failures, newest first.
+#[derive(Debug, Default)]
+pub(super) struct RecentFailures(Mutex<VecDeque<Failure>>);
+
+impl RecentFailures {
+    /// Records a fault. Malformed requests are ignored, because they are the client's problem. The query string is
+    /// removed from the URL, because it may contain a secret.
+    pub(super) fn record(&self, at: Timestamp, what: &str, fault: &Fault) {
+        if matches!(fault.cause, Cause::BadRequest { .. } | Cause::LongUrl { .. }) {
+            return;
+        }
+        let what = truncate(what.split('?').next().unwrap_or_default());
+        let why = truncate(&fault.to_string());
+        let mut failures = self.0.lock();
+        let same = failures.iter().position(|known| known.what == what && known.why == why);
+        let before = same.and_then(|place| failures.remove(place)).map_or(0, |known| known.times);
+        failures.push_front(Failure { at, what, why, times: before + 1 });
+        failures.truncate(FAILURES_MAX);
+    }
+
+    /// Returns the recorded failures, newest first.
+    pub(super) fn latest(&self) -> Vec<Failure> {
+        self.0.lock().iter().cloned().collect()
+    }
+}
+
+fn truncate(text: &str) -> String {
+    match text.char_indices().nth(TEXT_MAX) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_failures_are_merged_and_the_list_is_bounded() {
+        let failures = RecentFailures::default();
+        let note = |at: u64, what: &str, why: &str| failures.record(Timestamp(at), what, &Fault::internal(why));
+        note(1, "http://example.org/a?key=secret", "x");
+        note(2, "http://example.org/b", "x");
+        note(3, "http://example.org/a", "x");
+        failures.record(Timestamp(4), "/", &Fault::bad_request("no path"));
+        let seen: Vec<_> = failures.latest().into_iter().map(|f| (f.at.0, f.what, f.times)).collect();
+        assert_eq!(seen, [(3, "http://example.org/a".into(), 2), (2, "http://example.org/b".into(), 1)]);
+        for i in 0..100 {
+            note(i, &"é".repeat(1000), &i.to_string());
+        }
+        let latest = failures.latest();
+        assert!(latest.len() == FAILURES_MAX && latest[0].what.chars().count() == TEXT_MAX + 1);
+    }
+}

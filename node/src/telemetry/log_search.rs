@@ -1,0 +1,196 @@
+//! Searches the access log for past requests by parsing the lines that the `format` module writes.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Seek, SeekFrom};
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::outcome::{Hierarchy, Outcome};
+use super::status::Request;
+use crate::os::clock::Timestamp;
+
+/// The number of bytes that are searched at the end of each log file. This covers weeks of traffic on a busy node and
+/// takes a fraction of a second.
+const SEARCHED_BYTES: u64 = 64 << 20;
+
+/// The maximum number of requests that a search returns.
+const FOUND_MAX: usize = 200;
+
+/// Lines with more bytes than this are skipped, because the node does not write such long lines.
+const LINE_MAX: usize = 16 * 1024;
+
+/// Returns the most recent requests whose log line contains `part` and whose URL satisfies `wanted`, newest first.
+/// `files` must be ordered from oldest to newest. Blocks on the disk.
+pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
+    let mut found = VecDeque::new();
+    for file in files {
+        // Errors are ignored, because the rotated file may not exist.
+        let _ = each_line(file, |line| {
+            let request = Some(line).filter(|line| line.contains(part)).and_then(read);
+            if let Some(request) = request.filter(|request| wanted(&request.url)) {
+                found.push_front(request);
+                found.truncate(FOUND_MAX);
+            }
+        });
+    }
+    found.into()
+}
+
+fn each_line(path: &Path, mut each: impl FnMut(&str)) -> io::Result<()> {
+    let mut file = File::open(path)?;
+    let len = file.metadata()?.len();
+    file.seek(SeekFrom::Start(len.saturating_sub(SEARCHED_BYTES)))?;
+    let (mut reader, mut line) = (BufReader::new(file), Vec::new());
+    while reader.read_until(b'\n', &mut line)? > 0 {
+        if let Some(line) = std::str::from_utf8(&line).ok().filter(|line| line.len() <= LINE_MAX) {
+            each(line);
+        }
+        line.clear();
+    }
+    Ok(())
+}
+
+/// Parses a line in any of the log formats, because the administrator may have changed the format at some point.
+fn read(line: &str) -> Option<Request> {
+    match line.as_bytes().first()? {
+        b'{' => json(&serde_json::from_str(line).ok()?),
+        _ if line.contains(" - - [") => combined(line),
+        _ => squid(line),
+    }
+}
+
+fn squid(line: &str) -> Option<Request> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let [at, _, client, result, bytes, _, url, _, from, _] = words[..] else { return None };
+    let (seconds, milliseconds) = at.split_once('.')?;
+    let (code, status) = result.split_once('/')?;
+    let status = status.parse().ok()?;
+    let code = code.trim_end_matches("_ABORTED");
+    // Several outcomes are logged as TCP_MISS. The status and the hierarchy code distinguish them.
+    let outcome = match code {
+        "TCP_MISS" if status >= 500 => Some(Outcome::Error),
+        "TCP_MISS" if from.starts_with("SIBLING_HIT") => Some(Outcome::PeerHit),
+        "TCP_MISS" => Some(Outcome::Miss),
+        code => Outcome::ALL.into_iter().find(|outcome| outcome.squid_code(status) == code),
+    };
+    Some(Request {
+        at: Timestamp(seconds.parse::<u64>().ok()?.checked_mul(1000)? + milliseconds.parse::<u64>().ok()?.min(999)),
+        client: client.into(),
+        url: url.into(),
+        status,
+        bytes: bytes.parse().ok()?,
+        outcome,
+        from: host(from),
+        node: None,
+    })
+}
+
+/// Parses a line in the combined log format, which does not record the outcome or the source.
+fn combined(line: &str) -> Option<Request> {
+    let (client, rest) = line.split_once(" - - [")?;
+    let (time, rest) = rest.split_once("] \"")?;
+    let (request, rest) = rest.split_once("\" ")?;
+    let mut numbers = rest.split(' ');
+    let at = jiff::fmt::strtime::parse("%d/%b/%Y:%H:%M:%S %z", time).ok()?.to_timestamp().ok()?;
+    Some(Request {
+        at: Timestamp(u64::try_from(at.as_millisecond()).ok()?),
+        client: client.into(),
+        url: request.split(' ').nth(1)?.into(),
+        status: numbers.next()?.parse().ok()?,
+        bytes: numbers.next()?.parse().ok()?,
+        outcome: None,
+        from: None,
+        node: None,
+    })
+}
+
+fn json(line: &Value) -> Option<Request> {
+    let text = |name: &str| line[name].as_str().map(ToOwned::to_owned);
+    let at: jiff::Timestamp = line["time"].as_str()?.parse().ok()?;
+    Some(Request {
+        at: Timestamp(u64::try_from(at.as_millisecond()).ok()?),
+        client: text("client")?,
+        url: text("url")?,
+        status: u16::try_from(line["status"].as_u64()?).ok()?,
+        bytes: line["bytes"].as_u64()?,
+        outcome: serde_json::from_value(line["outcome"].clone()).ok(),
+        from: line["from"].as_str().and_then(host),
+        node: None,
+    })
+}
+
+fn host(from: &str) -> Option<String> {
+    Some(Hierarchy::address(from)).filter(|host| *host != "-").map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config;
+    use crate::telemetry::{Record, Subject, format};
+    use std::time::Duration;
+
+    fn record(url: &str, outcome: Outcome, from: Option<&'static str>) -> Record<'static> {
+        Record {
+            finished: Timestamp(1_793_526_185_007),
+            elapsed: Duration::from_millis(4),
+            client: [192, 0, 2, 7].into(),
+            method: "GET",
+            url: Box::leak(url.to_owned().into_boxed_str()),
+            status: if outcome == Outcome::Error { 502 } else { 200 },
+            bytes: 12,
+            outcome,
+            subject: Subject::Package,
+            from,
+            content_type: None,
+            user_agent: Some("apt"),
+            referer: None,
+            aborted: outcome == Outcome::Miss,
+            fault: None,
+        }
+    }
+
+    #[test]
+    fn lines_of_every_format_can_be_parsed_back() {
+        let outcomes =
+            [Outcome::MemoryHit, Outcome::Hit, Outcome::Miss, Outcome::Collapsed, Outcome::Stale, Outcome::Error];
+        for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+            for outcome in outcomes.into_iter().chain([Outcome::PeerHit, Outcome::RefreshModified, Outcome::Denied]) {
+                let from = (outcome == Outcome::PeerHit).then_some("SIBLING_HIT/lab2");
+                let mut line = String::new();
+                format::line(form, &record("http://example.org/a_1.deb", outcome, from), &mut line);
+                let request = read(&line).unwrap_or_else(|| panic!("{line}"));
+                let is_combined = form == config::AccessLog::Combined;
+                assert_eq!(request.outcome, (!is_combined).then_some(outcome), "{line}");
+                assert_eq!(request.from.as_deref(), from.filter(|_| !is_combined).map(|_| "lab2"));
+                assert_eq!(
+                    (request.client.as_str(), request.url.as_str()),
+                    ("192.0.2.7", "http://example.org/a_1.deb")
+                );
+                assert_eq!(request.at.unix_seconds(), 1_793_526_185);
+            }
+        }
+        for line in ["", "{", "{}", "x", "a - - [b] \"c\" d", &"1 ".repeat(10)] {
+            assert_eq!(read(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn search_returns_newest_first_up_to_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let [older, newer] = ["access.log.1", "access.log"].map(|name| dir.path().join(name));
+        let line = |i: usize| {
+            let mut line = String::new();
+            let url = format!("http://example.org/{}_{i}.deb", if i.is_multiple_of(2) { "a" } else { "b" });
+            format::line(config::AccessLog::Squid, &record(&url, Outcome::Hit, None), &mut line);
+            line
+        };
+        std::fs::write(&older, (0..300).map(line).collect::<String>()).unwrap();
+        std::fs::write(&newer, (300..600).map(line).collect::<String>()).unwrap();
+        let found = search(&[&older, &newer], "/a_", |url| !url.ends_with("_598.deb"));
+        assert_eq!((found.len(), found[0].url.as_str()), (FOUND_MAX, "http://example.org/a_596.deb"));
+        assert_eq!(search(&[&dir.path().join("nowhere")], "a", |_| true), []);
+    }
+}

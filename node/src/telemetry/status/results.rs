@@ -1,0 +1,143 @@
+//! The JSON output of individual subcommands. The field names are a stable public interface.
+
+use serde::{Deserialize, Serialize};
+
+use super::Download;
+use crate::os::clock::Timestamp;
+
+/// The result of `imirror lookup` for one URL.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Lookup {
+    /// The requested URL in canonical form.
+    pub url: String,
+    /// The cache key, if it differs from the URL.
+    pub key: String,
+    /// The kind of content: `package`, `immutable-metadata`, `mutable-metadata` or `other`.
+    pub class: String,
+    pub stored: Option<StoredObject>,
+    /// The number of other nodes that have the file.
+    #[serde(default)]
+    pub copies_elsewhere: u64,
+    /// The names of the reachable peers that have the file, best source first.
+    #[serde(default)]
+    pub nodes: Vec<String>,
+    /// The download in progress that a request would join.
+    pub download: Option<Download>,
+    /// A description of how a request for the URL would be served now, and why.
+    pub would: String,
+    /// The upstream servers that would be tried, in order.
+    pub sources: Vec<String>,
+    /// The information about the file in repository metadata, if any repository lists it.
+    #[serde(default)]
+    pub said: Option<ListedChecksum>,
+    /// The number of requests for this package name across the site. The count decays with a half-life of one month.
+    #[serde(default)]
+    pub popularity: Option<f64>,
+}
+
+/// The expected checksum of a file according to repository metadata, and the generation that it comes from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedChecksum {
+    /// The URL of the top-level metadata. It is empty if the metadata no longer lists the file.
+    pub root: String,
+    /// The generation that lists the file: `current` or `earlier`. The value `superseded` means that the repository has
+    /// replaced the file.
+    pub generation: String,
+    /// The expected digest, as `ALGORITHM:HEX`.
+    pub digest: Option<String>,
+    /// Whether the cached file matches the digest. It is `None` if the file is not cached or no digest is listed.
+    pub verified: Option<bool>,
+}
+
+/// An object in this node's store.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct StoredObject {
+    /// The BLAKE3 hash of the content, in hexadecimal.
+    pub object: String,
+    pub bytes: u64,
+    #[serde(with = "super::rfc3339")]
+    pub stored_at: Timestamp,
+    /// When the object was last revalidated with upstream.
+    #[serde(with = "super::rfc3339")]
+    pub confirmed_at: Timestamp,
+    pub in_memory: bool,
+    /// The digest that repository metadata lists for the object, as `ALGORITHM:HEX`.
+    pub digest: Option<String>,
+}
+
+/// The progress of `imirror verify`, and its result once it has finished.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifyProgress {
+    pub objects: u64,
+    pub objects_total: u64,
+    pub bytes: u64,
+    /// The number of objects that were removed because they were corrupt or missing.
+    pub dropped: u64,
+    pub finished: bool,
+    /// Whether the verification was aborted. The reason is in the node's log.
+    pub failed: bool,
+}
+
+/// The result of `imirror purge`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeSummary {
+    /// The number of objects purged, summed over all nodes.
+    pub forgotten: u64,
+    /// The number of objects purged on the node that received the command.
+    pub here: u64,
+    /// The number of nodes that had matching objects, including this node.
+    pub nodes: u64,
+    /// The names of the nodes that did not respond within five seconds. They receive the purge when they reconnect.
+    pub unanswered: Vec<String>,
+}
+
+/// The progress of `imirror drain`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainProgress {
+    /// The number of objects checked so far. `objects_total` is the number that were cached when the drain started.
+    pub objects: u64,
+    pub objects_total: u64,
+    /// The number of objects that only this node had and that have been copied to a peer.
+    pub handed: u64,
+    /// The number of objects that only this node has and that no peer accepted.
+    pub left: u64,
+    pub finished: bool,
+}
+
+/// A package that is selected for prefetching.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Prefetch {
+    /// The package name with its architecture, such as `vlc:amd64`.
+    pub name: String,
+    pub version: String,
+    pub bytes: u64,
+    pub url: String,
+    /// Why the package was selected: `popular`, `listed` or `needed`.
+    pub why: String,
+    /// The download state: `present`, `waiting`, `fetching` or `failed`.
+    pub state: String,
+    /// The reason why the download failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// The progress and result of importing local files into the cache.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportProgress {
+    /// The number of files checked so far, out of `files_total`.
+    pub files: u64,
+    pub files_total: u64,
+    /// The number of files that this import added to the cache.
+    pub imported: u64,
+    pub bytes: u64,
+    /// The number of files that were already cached.
+    pub known: u64,
+    /// The number of files that cannot be verified because no repository in use lists them.
+    pub unknown: u64,
+    /// The first few files that were unreadable or did not match the repository metadata.
+    pub refused: Vec<String>,
+    pub refused_total: u64,
+    pub finished: bool,
+    /// The reason why the import could not check any files.
+    pub error: Option<String>,
+}

@@ -1,0 +1,163 @@
+//! Pure functions that filter headers, in particular hop-by-hop headers (RFC 9110 section 7.6.1).
+
+use http::header::{
+    AGE, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, DATE, EXPECT, EXPIRES, HOST, SET_COOKIE,
+    USER_AGENT, VARY, VIA,
+};
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::family::client_of;
+
+/// Headers that are always hop-by-hop, whether or not `Connection` lists them. All `Proxy-*` headers are too, except
+/// `Proxy-Status`, in which each proxy reports its errors (RFC 9209).
+const HOP_BY_HOP: [&str; 7] =
+    ["connection", "te", "trailer", "transfer-encoding", "upgrade", "keep-alive", "http2-settings"];
+
+/// End-to-end headers that are kept even if `Connection` lists them. Removing one would change the message's meaning,
+/// allow more caching than the origin intended, or hide a proxy loop.
+const PROTECTED: [HeaderName; 12] = [
+    HOST,
+    CONTENT_LENGTH,
+    CACHE_CONTROL,
+    AUTHORIZATION,
+    COOKIE,
+    AGE,
+    DATE,
+    EXPIRES,
+    SET_COOKIE,
+    VARY,
+    VIA,
+    HeaderName::from_static("cdn-loop"),
+];
+
+/// Removes the hop-by-hop headers, including those that `Connection` lists.
+pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
+    let named: Vec<HeaderName> = headers
+        .get_all(CONNECTION)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .filter_map(|name| name.trim().parse().ok())
+        .filter(|name| !PROTECTED.contains(name))
+        .collect();
+    for name in named {
+        headers.remove(name);
+    }
+    remove_if(headers, |name| HOP_BY_HOP.contains(&name) || name.starts_with("proxy-") && name != "proxy-status");
+}
+
+/// Prepares request headers for sending. `Host` is later derived from the URL, and `Expect` has already been handled. A
+/// `Content-Length` without a body is removed, because the server would read the next request as that body.
+pub(super) fn prepare(headers: &mut HeaderMap, has_body: bool) {
+    strip_hop_by_hop(headers);
+    headers.remove(EXPECT);
+    headers.remove(HOST);
+    if !has_body && headers.get(CONTENT_LENGTH).is_some_and(|length| length != "0") {
+        headers.remove(CONTENT_LENGTH);
+    }
+}
+
+/// Removes all headers that could identify the client, before following a redirect to another host.
+pub(super) fn keep_only_safe(headers: &mut HeaderMap) {
+    remove_if(headers, |name| {
+        let safe = name.starts_with("if-") || name.starts_with("accept");
+        !safe && !matches!(name, "range" | "user-agent" | "cache-control" | "via" | "cdn-loop")
+    });
+}
+
+/// Returns the client's `User-Agent` header if the client is a known package manager. The node sends it in its own
+/// requests, because some repositories respond only to their package manager.
+pub fn client_identity_headers(headers: &HeaderMap) -> HeaderMap {
+    let is_known = |agent: &&HeaderValue| client_of(agent.as_bytes()).is_some();
+    headers.get(USER_AGENT).filter(is_known).map(|agent| (USER_AGENT, agent.clone())).into_iter().collect()
+}
+
+/// Reduces the headers of a failed request to those that a health probe should repeat.
+pub(super) fn keep_only_client_identity(headers: &mut HeaderMap) {
+    remove_if(headers, |name| !matches!(name, "user-agent" | "accept" | "accept-encoding" | "via" | "cdn-loop"));
+}
+
+fn remove_if(headers: &mut HeaderMap, foreign: impl Fn(&str) -> bool) {
+    let names: Vec<HeaderName> = headers.keys().filter(|name| foreign(name.as_str())).cloned().collect();
+    for name in names {
+        headers.remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(list: &[(&str, &str)]) -> HeaderMap {
+        list.iter().map(|(n, v)| (n.parse::<HeaderName>().unwrap(), v.parse().unwrap())).collect()
+    }
+
+    fn names(headers: &HeaderMap) -> Vec<&str> {
+        let mut names: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
+        names.sort_unstable();
+        names
+    }
+
+    #[test]
+    fn only_hop_by_hop_headers_are_removed() {
+        let mut map = headers(&[
+            ("connection", "close, X-Hop"),
+            ("connection", "content-length,, b@d, vary, Via, CDN-Loop"),
+            ("x-hop", "1"),
+            ("keep-alive", "timeout=5"),
+            ("proxy-authorization", "Basic x"),
+            ("proxy-connection", "keep-alive"),
+            ("proxy-status", "squid; error=dns_timeout"),
+            ("te", "trailers"),
+            ("trailer", "x"),
+            ("transfer-encoding", "chunked"),
+            ("upgrade", "h2c"),
+            ("content-length", "5"),
+            ("etag", "\"v1\""),
+            ("vary", "accept"),
+            ("via", "1.1 a"),
+            ("cdn-loop", "a"),
+        ]);
+        strip_hop_by_hop(&mut map);
+        assert_eq!(names(&map), ["cdn-loop", "content-length", "etag", "proxy-status", "vary", "via"]);
+    }
+
+    #[test]
+    fn content_length_without_body_is_removed() {
+        for (length, has_body, stays) in [("5", true, true), ("5", false, false), ("0", false, true)] {
+            let mut map = headers(&[("content-length", length)]);
+            prepare(&mut map, has_body);
+            assert_eq!(map.contains_key(CONTENT_LENGTH), stays, "{length} {has_body}");
+        }
+    }
+
+    #[test]
+    fn only_package_manager_user_agents_are_forwarded() {
+        for (agent, is_said) in [
+            ("Debian APT-HTTP/1.3 (2.6.1)", true),
+            ("libdnf (Fedora Linux 43; generic; Linux.x86_64)", true),
+            ("ZYpp 17.38.16 (curl 8.15.0)", true),
+            ("Mozilla/5.0", false),
+            ("curl/8.15.0", false),
+        ] {
+            let said = client_identity_headers(&headers(&[("user-agent", agent), ("cookie", "c")]));
+            assert_eq!(names(&said), if is_said { vec!["user-agent"] } else { vec![] }, "{agent}");
+        }
+    }
+
+    #[test]
+    fn only_safe_headers_are_sent_to_another_host() {
+        let mut map = headers(&[
+            ("range", "bytes=0-"),
+            ("if-range", "\"v\""),
+            ("accept-encoding", "identity"),
+            ("user-agent", "x"),
+            ("via", "1.1 a"),
+            ("cookie", "c"),
+            ("authorization", "Basic x"),
+            ("x-token", "t"),
+        ]);
+        keep_only_safe(&mut map);
+        assert_eq!(names(&map), ["accept-encoding", "if-range", "range", "user-agent", "via"]);
+    }
+}

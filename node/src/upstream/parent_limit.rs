@@ -1,0 +1,68 @@
+//! Handles parent proxies that limit the connections per IP address. A node reaches such a limit easily, because it
+//! connects on behalf of all its clients. The proxy then closes new connections without a response or, like Squid with
+//! `maxconn`, denies every request. The node retries until one of its other connections has closed.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+
+use super::Upstreams;
+use super::parent::authority;
+use crate::fault::{Cause, Fault, Retry};
+
+/// Interval between retries while the parent proxy is at its connection limit.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Timeout for the probe that checks whether the parent proxy currently accepts any request from this node.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// If the proxy denies a request this many times while accepting the probe, the denial applies to the request itself.
+const FORBIDDEN_MAX: usize = 2;
+
+impl Upstreams {
+    /// Runs `attempt`, retrying while the parent proxy appears to be at its connection limit. Gives up after
+    /// `timeout`, or when this node has no other connections to the proxy. `is_forbidden` identifies a response as a
+    /// denial by the proxy's access rules.
+    pub(super) async fn retry_until_accepted<'a, T>(
+        &self,
+        host: &str,
+        timeout: Duration,
+        attempt: impl Fn() -> BoxFuture<'a, Result<T, Fault>>,
+        is_forbidden: impl Fn(&T) -> bool,
+    ) -> Result<T, Fault> {
+        let deadline = Instant::now() + timeout;
+        let mut forbidden = 0;
+        loop {
+            let answered = attempt().await;
+            let Some(parent) = self.0.connector.parent(host) else { return answered };
+            let is_closed = match &answered {
+                Err(Fault { cause: Cause::Truncated { .. }, .. }) => true,
+                Err(Fault { cause: Cause::Parent { .. }, retry: Retry::SameSource, .. }) => false,
+                Ok(response) if is_forbidden(response) => false,
+                Ok(_) => {
+                    self.0.connector.permitted(host);
+                    return answered;
+                }
+                Err(_) => return answered,
+            };
+            let has_others = self.0.connector.parent_connections() > usize::from(answered.is_ok());
+            if !has_others || forbidden == FORBIDDEN_MAX || Instant::now() >= deadline {
+                return answered;
+            }
+            // Close this connection and the idle ones, because they count towards the proxy's limit.
+            drop(answered);
+            self.0.pool.clear();
+            let is_crowded = is_closed || {
+                let known = self.0.connector.last_permitted();
+                let server = authority(known.as_deref().unwrap_or(host), 80);
+                let probed = self.probe_parent_for(parent, &server, TIMEOUT).await;
+                probed.is_err_and(|fault| fault.retry == Retry::SameSource)
+            };
+            match is_crowded {
+                true => sleep(RETRY_INTERVAL).await,
+                false => forbidden += 1,
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Site-wide backoff from upstreams that rate-limit by client address.
+//!
+//! The nodes of a site share one public address. When an upstream rate-limits one node, all nodes stop sending it
+//! requests for the time that it specified. The affected node notifies its peers, and peers that connect later are
+//! notified too.
+
+use alloc::collections::BTreeMap;
+use core::time::Duration;
+
+use crate::identity::{Key, NodeId};
+use crate::message::Message;
+use crate::outbox::Outbox;
+use crate::time::Instant;
+
+/// The maximum number of upstreams tracked at the same time.
+const UPSTREAMS_MAX: usize = 64;
+
+/// A backoff is recorded and announced only if it extends the current one by more than this.
+const EXTENSION_MIN: Duration = Duration::from_secs(2);
+
+/// The end of the backoff period for each rate-limiting upstream.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Backoffs(BTreeMap<Key, Instant>);
+
+impl Backoffs {
+    /// Records that an upstream has rate-limited this node, and notifies `peers`.
+    pub(crate) fn start(
+        &mut self,
+        now: Instant,
+        (upstream, time): (Key, Duration),
+        peers: impl Iterator<Item = NodeId>,
+        out: &mut Outbox,
+    ) {
+        if self.record(now, upstream, time) {
+            peers.for_each(|peer| out.send(peer, Message::LeaveAlone(upstream, seconds(time))));
+        }
+    }
+
+    /// Sends the active backoff periods to a newly connected peer.
+    pub(crate) fn peer_connected(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
+        for (upstream, until) in self.0.iter().filter(|(_, until)| **until > now) {
+            out.send(peer, Message::LeaveAlone(*upstream, seconds(until.since(now))));
+        }
+    }
+
+    /// Records a backoff period that a peer reported.
+    pub(crate) fn handle_report(&mut self, now: Instant, upstream: Key, seconds: u32) {
+        self.record(now, upstream, Duration::from_secs(seconds.into()));
+    }
+
+    /// Returns the remaining backoff time for `upstream`.
+    pub(crate) fn remaining(&self, now: Instant, upstream: Key) -> Duration {
+        self.0.get(&upstream).map_or(Duration::ZERO, |until| until.since(now))
+    }
+
+    /// Records a backoff period. Returns whether it is significantly longer than the current one.
+    fn record(&mut self, now: Instant, upstream: Key, time: Duration) -> bool {
+        self.0.retain(|_, until| *until > now);
+        let is_news = time > self.remaining(now, upstream) + EXTENSION_MIN;
+        if is_news && (self.0.len() < UPSTREAMS_MAX || self.0.contains_key(&upstream)) {
+            self.0.insert(upstream, now + time);
+        }
+        is_news
+    }
+}
+
+/// Converts to seconds, rounding up, because waiting slightly too long is harmless.
+fn seconds(time: Duration) -> u32 {
+    u32::try_from(time.as_micros().div_ceil(1_000_000)).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UPSTREAM: Key = Key([7; 16]);
+
+    fn at(seconds: u64) -> Instant {
+        Instant::from_micros(seconds * 1_000_000)
+    }
+
+    #[test]
+    fn backoff_is_announced_once_and_new_peers_get_the_remaining_time() {
+        let (mut left_alone, mut out) = (Backoffs::default(), Outbox::default());
+        let node = |number| NodeId([number; 16]);
+        let peers = || [node(2), node(3)].into_iter();
+        let told = |peer, seconds| (node(peer), Message::LeaveAlone(UPSTREAM, seconds));
+        left_alone.start(at(0), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
+        left_alone.start(at(1), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
+        assert_eq!(out.messages(), [told(2, 60), told(3, 60)]);
+        left_alone.peer_connected(at(20), node(4), &mut out);
+        left_alone.peer_connected(at(60), node(5), &mut out);
+        assert_eq!(out.messages(), [told(4, 40)]);
+        assert_eq!(left_alone.remaining(at(59), UPSTREAM), Duration::from_secs(1));
+        assert_eq!(left_alone.remaining(at(61), UPSTREAM), Duration::ZERO);
+    }
+
+    #[test]
+    fn longest_reported_backoff_wins_and_the_table_is_bounded() {
+        let mut left_alone = Backoffs::default();
+        left_alone.handle_report(at(0), UPSTREAM, 30);
+        left_alone.handle_report(at(0), UPSTREAM, 10);
+        assert_eq!(left_alone.remaining(at(0), UPSTREAM), Duration::from_secs(30));
+        (0..200).for_each(|number| left_alone.handle_report(at(0), Key([number; 16]), 9));
+        assert_eq!(left_alone.0.len(), UPSTREAMS_MAX);
+    }
+}

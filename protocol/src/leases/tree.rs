@@ -1,0 +1,145 @@
+//! The tree along which nodes relay a download to each other.
+//!
+//! It is a chain in a small site and a narrow tree in a large one. No node sends the same bytes to more than two
+//! others, so the link of the node that downloads from upstream does not become a bottleneck.
+
+use alloc::collections::BTreeMap;
+
+use crate::identity::NodeId;
+
+/// The maximum number of nodes that read from one node.
+pub(super) const FOLLOWERS_MAX: u8 = 2;
+/// The maximum number of nodes between a reader and upstream. Each delays the first byte by a few milliseconds. With
+/// two followers per node, this depth allows thousands of nodes.
+const DEPTH_MAX: u8 = 12;
+/// The maximum number of nodes in the tree. Further nodes are given a source but are not recorded.
+const NODES_MAX: usize = 1024;
+
+/// The nodes that take part in one download.
+#[derive(Clone, Debug)]
+pub(super) struct RelayTree {
+    fetcher: NodeId,
+    nodes: BTreeMap<NodeId, TreeNode>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct TreeNode {
+    /// The node that this node reads from. The fetcher is its own source.
+    source: NodeId,
+    depth: u8,
+    followers: u8,
+}
+
+impl RelayTree {
+    pub(super) fn of(fetcher: NodeId) -> Self {
+        let root = TreeNode { source: fetcher, depth: 0, followers: 0 };
+        Self { fetcher, nodes: BTreeMap::from([(fetcher, root)]) }
+    }
+
+    pub(super) const fn fetcher(&self) -> NodeId {
+        self.fetcher
+    }
+
+    /// Assigns a source to `requester`, which must not be the fetcher. Picks the node with the fewest followers, and
+    /// among those the one closest to upstream. Never picks a node that reads from `requester`.
+    pub(super) fn assign_source(&mut self, requester: NodeId) -> NodeId {
+        self.detach(requester);
+        let mut best = None;
+        for (node, seat) in &self.nodes {
+            let order = (seat.followers, seat.depth);
+            let is_free = seat.followers < FOLLOWERS_MAX && seat.depth < DEPTH_MAX;
+            if is_free && best.is_none_or(|(least, _)| order < least) && !self.reads_from(*node, requester) {
+                best = Some((order, *node));
+            }
+        }
+        let source = best.map_or(self.fetcher, |(_, node)| node);
+        let followers = self.nodes.get(&requester).map_or(0, |seat| seat.followers);
+        let is_seated = self.nodes.len() < NODES_MAX || self.nodes.contains_key(&requester);
+        if let Some(above) = self.nodes.get_mut(&source).filter(|_| is_seated) {
+            above.followers = above.followers.saturating_add(1);
+            let depth = above.depth.saturating_add(1);
+            self.nodes.insert(requester, TreeNode { source, depth, followers });
+        }
+        source
+    }
+
+    /// Removes a node that is gone or has failed as a source. Its followers request a new source themselves.
+    pub(super) fn remove(&mut self, node: NodeId) {
+        self.detach(node);
+        self.nodes.remove(&node);
+    }
+
+    /// Returns whether `node` is `source` or reads from it, directly or indirectly.
+    fn reads_from(&self, node: NodeId, source: NodeId) -> bool {
+        let mut at = node;
+        for _ in 0..=self.nodes.len() {
+            if at == source {
+                return true;
+            }
+            match self.nodes.get(&at) {
+                Some(seat) if seat.source != at => at = seat.source,
+                _ => return false,
+            }
+        }
+        true
+    }
+
+    /// Decrements the follower count of the node that `node` reads from.
+    fn detach(&mut self, node: NodeId) {
+        let source = self.nodes.get(&node).map(|seat| seat.source).filter(|source| *source != node);
+        if let Some(above) = source.and_then(|source| self.nodes.get_mut(&source)) {
+            above.followers = above.followers.saturating_sub(1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec::Vec;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn node(number: u16) -> NodeId {
+        NodeId::of_public_key(&number.to_le_bytes())
+    }
+
+    fn with_followers(count: u16) -> RelayTree {
+        let mut tree = RelayTree::of(node(0));
+        for number in 1..=count {
+            tree.assign_source(node(number));
+        }
+        tree
+    }
+
+    #[test]
+    fn a_small_site_is_a_chain() {
+        let mut tree = RelayTree::of(node(0));
+        let sources: Vec<_> = (1..=9).map(|number| tree.assign_source(node(number))).collect();
+        assert_eq!(sources, (0..9).map(node).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn large_tree_has_bounded_fanout_and_depth() {
+        let tree = with_followers(1000);
+        assert!(tree.nodes.values().all(|seat| seat.followers <= FOLLOWERS_MAX && seat.depth <= DEPTH_MAX));
+        let busy = tree.nodes.values().filter(|seat| seat.followers == FOLLOWERS_MAX).count();
+        assert!(busy < 300, "most feed one or none: {busy}");
+    }
+
+    proptest! {
+        #[test]
+        fn reassigning_sources_never_creates_a_loop(
+            count in 2u16..60,
+            events in prop::collection::vec((1u16..60, prop::option::of(1u16..60)), 0..200),
+        ) {
+            let mut tree = with_followers(count);
+            for (requester, broken) in events {
+                broken.into_iter().for_each(|broken| tree.remove(node(broken)));
+                let source = tree.assign_source(node(requester));
+                prop_assert!(!tree.reads_from(source, node(requester)));
+            }
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! Site-wide purges. One node issues a purge and all others apply it; nodes that are down apply it when they return.
+//!
+//! Each node remembers a purge for a limited time and sends it to every peer that connects. A purge carries its age, so
+//! that objects revalidated after it was issued are kept. A purge cannot make a node cache or serve anything, so at
+//! worst it causes an extra download.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use crate::identity::{Key, NodeId};
+use crate::message::{Message, Purge, PurgeCause, PurgeTarget};
+use crate::outbox::Outbox;
+use crate::output::Output;
+use crate::time::Instant;
+
+/// How long a purge is remembered. A node that is down for longer can still have the purged objects when it returns.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The maximum number of remembered purges. The oldest are dropped first.
+const ORDERS_MAX: usize = 256;
+/// The maximum number of remembered purges by URL prefix. The limit is lower because these are slow to apply.
+const PREFIXES_MAX: usize = 16;
+/// Timeout for the responses to a purge.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of this node's purges that collect responses at the same time.
+const PENDING_MAX: usize = 64;
+/// The maximum number of purges from peers that this node applies at the same time. Further purges are ignored.
+const APPLYING_MAX: usize = ORDERS_MAX;
+
+/// The purges that this node remembers, has issued, or is applying.
+#[derive(Debug, Default)]
+pub(crate) struct Purges {
+    orders: VecDeque<PurgeOrder>,
+    pending: BTreeMap<u64, PendingPurge>,
+    /// The purges being applied, each with the peer that is waiting for the result, if any.
+    applying: BTreeMap<u64, Option<NodeId>>,
+}
+
+#[derive(Debug)]
+struct PurgeOrder {
+    id: u64,
+    target: PurgeTarget,
+    cause: PurgeCause,
+    at: Instant,
+}
+
+/// A purge issued by this node that is still collecting responses.
+#[derive(Debug)]
+struct PendingPurge {
+    waiting: Vec<NodeId>,
+    silent: Vec<NodeId>,
+    nodes: u32,
+    objects: u64,
+    until: Instant,
+}
+
+impl Purges {
+    /// Issues a purge to all `peers`, including those that are connected but presumed dead. If `is_waited_for` is set,
+    /// collects the responses of `members`.
+    pub(crate) fn issue(
+        &mut self,
+        now: Instant,
+        forget: (u64, PurgeTarget, PurgeCause),
+        is_waited_for: bool,
+        (peers, members): (Vec<NodeId>, Vec<NodeId>),
+        out: &mut Outbox,
+    ) {
+        let (id, what, cause) = forget;
+        let response = is_waited_for && self.pending.len() < PENDING_MAX;
+        for peer in &peers {
+            let what = what.clone();
+            out.send(*peer, Message::Forget(Purge { id, age: 0, cause, response, target: what }));
+        }
+        self.remember(PurgeOrder { id, target: what, cause, at: now });
+        if is_waited_for {
+            let (waiting, silent) = if response { (members, Vec::new()) } else { (Vec::new(), members) };
+            self.pending.insert(id, PendingPurge { waiting, silent, nodes: 0, objects: 0, until: now + TIMEOUT });
+            self.resolve(id, out);
+        }
+    }
+
+    /// Handles a purge received from a peer, which may be forwarding it for another node.
+    pub(crate) fn handle_order(&mut self, now: Instant, from: NodeId, forget: Purge, out: &mut Outbox) {
+        let Purge { id, age, cause, response, target: what } = forget;
+        let is_news = !self.orders.iter().any(|order| order.id == id);
+        let is_too_much = self.applying.len() >= APPLYING_MAX;
+        if !is_news || is_too_much || age >= millis(RETENTION) || !what.is_valid() {
+            if response {
+                out.send(from, Message::Forgot(id, 0));
+            }
+            return;
+        }
+        let age = Duration::from_millis(age);
+        let at = Instant::from_micros(now.as_micros().saturating_sub(age.as_micros() as u64));
+        self.remember(PurgeOrder { id, target: what.clone(), cause, at });
+        self.applying.insert(id, response.then_some(from));
+        out.push(Output::Purge { id, target: what, cause, age });
+    }
+
+    /// Records that this node has applied a purge, and reports the number of removed objects if a peer is waiting for
+    /// it.
+    pub(crate) fn report_applied(&mut self, id: u64, objects: u64, out: &mut Outbox) {
+        if let Some(Some(requester)) = self.applying.remove(&id) {
+            out.send(requester, Message::Forgot(id, objects));
+        }
+    }
+
+    /// Records a peer's response to a purge that this node issued.
+    pub(crate) fn handle_response(&mut self, from: NodeId, id: u64, objects: u64, out: &mut Outbox) {
+        let Some(asked) = self.pending.get_mut(&id) else { return };
+        let Some(place) = asked.waiting.iter().position(|peer| *peer == from) else { return };
+        asked.waiting.swap_remove(place);
+        asked.nodes += u32::from(objects > 0);
+        asked.objects = asked.objects.saturating_add(objects);
+        self.resolve(id, out);
+    }
+
+    /// Sends all remembered purges to a newly connected peer, which may have missed them.
+    pub(crate) fn send_remembered(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
+        for order in self.orders.iter().filter(|order| now.since(order.at) < RETENTION) {
+            let PurgeOrder { id, target: what, cause, at } = order;
+            let (age, what) = (millis(now.since(*at)), what.clone());
+            out.send(peer, Message::Forget(Purge { id: *id, age, cause: *cause, response: false, target: what }));
+        }
+    }
+
+    /// Returns the cause of a purge that matches the object and was issued since its last revalidation, `age` ago.
+    pub(crate) fn is_purged(&self, now: Instant, keys: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
+        let concerns = |order: &&PurgeOrder| now.since(order.at) <= age && order.target.matches(keys, url);
+        // `PurgeCause::Purged` takes precedence over `PurgeCause::Gone`.
+        self.orders.iter().filter(concerns).map(|order| order.cause).max()
+    }
+
+    /// Stops waiting for responses from a peer that is gone.
+    pub(crate) fn peer_disconnected(&mut self, peer: NodeId, out: &mut Outbox) {
+        let concerned: Vec<u64> =
+            self.pending.iter().filter(|(_, asked)| asked.waiting.contains(&peer)).map(|(id, _)| *id).collect();
+        for id in concerned {
+            if let Some(asked) = self.pending.get_mut(&id) {
+                asked.waiting.retain(|waiting| *waiting != peer);
+                asked.silent.push(peer);
+            }
+            self.resolve(id, out);
+        }
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.pending.values().map(|asked| asked.until).min()
+    }
+
+    /// Completes the purges whose response timeout has expired.
+    pub(crate) fn advance(&mut self, now: Instant, out: &mut Outbox) {
+        let late: Vec<u64> = self.pending.iter().filter(|(_, asked)| asked.until <= now).map(|(id, _)| *id).collect();
+        for id in late {
+            if let Some(asked) = self.pending.get_mut(&id) {
+                asked.silent.append(&mut asked.waiting);
+            }
+            self.resolve(id, out);
+        }
+    }
+
+    /// Drops expired purges. Calling this occasionally is enough.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.orders.retain(|order| now.since(order.at) < RETENTION);
+    }
+
+    fn resolve(&mut self, id: u64, out: &mut Outbox) {
+        if self.pending.get(&id).is_some_and(|asked| asked.waiting.is_empty())
+            && let Some(PendingPurge { silent, nodes, objects, .. }) = self.pending.remove(&id)
+        {
+            out.push(Output::PurgeFinished { id, objects, nodes, silent });
+        }
+    }
+
+    /// Remembers a purge, replacing any earlier one with the same target and cause.
+    fn remember(&mut self, order: PurgeOrder) {
+        self.orders.retain(|known| (&known.target, known.cause) != (&order.target, order.cause));
+        let is_below = |order: &PurgeOrder| matches!(order.target, PurgeTarget::Below(_));
+        if is_below(&order) && self.orders.iter().filter(|order| is_below(order)).count() == PREFIXES_MAX {
+            let first = self.orders.iter().position(is_below);
+            first.map(|first| self.orders.remove(first));
+        }
+        if self.orders.len() == ORDERS_MAX {
+            self.orders.pop_front();
+        }
+        self.orders.push_back(order);
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{BoundedBytes, BoundedVec};
+
+    const KEY: Key = Key([9; 16]);
+
+    fn node(number: u8) -> NodeId {
+        NodeId([number; 16])
+    }
+
+    fn at(millis: u64) -> Instant {
+        Instant::from_micros(millis * 1000)
+    }
+
+    fn keys() -> PurgeTarget {
+        PurgeTarget::Keys(BoundedVec::of([KEY]))
+    }
+
+    fn message(id: u64, age: u64, what: PurgeTarget) -> Purge {
+        Purge { id, age, cause: PurgeCause::Purged, response: true, target: what }
+    }
+
+    #[test]
+    fn purge_sums_responses_and_times_out_on_silent_peers() {
+        let (mut own, mut out) = (Purges::default(), Outbox::default());
+        let (peers, members) = ((2..=6).map(node).collect(), (2..=5).map(node).collect());
+        own.issue(at(0), (7, keys(), PurgeCause::Purged), true, (peers, members), &mut out);
+        assert_eq!(out.messages().len(), 5);
+        own.handle_response(node(2), 7, 3, &mut out);
+        own.handle_response(node(2), 7, 3, &mut out);
+        own.handle_response(node(3), 7, 0, &mut out);
+        own.handle_response(node(9), 7, 100, &mut out);
+        own.peer_disconnected(node(4), &mut out);
+        assert_eq!((out.pop(), own.deadline()), (None, Some(at(5000))));
+        own.advance(at(5000), &mut out);
+        let silent = alloc::vec![node(4), node(5)];
+        assert_eq!(out.pop(), Some(Output::PurgeFinished { id: 7, objects: 3, nodes: 1, silent }));
+        own.handle_response(node(5), 7, 1, &mut out);
+        assert_eq!((out.pop(), own.deadline()), (None, None));
+    }
+
+    #[test]
+    fn received_purge_is_applied_once_and_forwarded_with_its_age() {
+        let (mut own, mut out) = (Purges::default(), Outbox::default());
+        own.handle_order(at(10_000), node(2), message(7, 4000, keys()), &mut out);
+        let (what, age) = (keys(), Duration::from_secs(4));
+        assert_eq!(out.pop(), Some(Output::Purge { id: 7, target: what, cause: PurgeCause::Purged, age }));
+        own.report_applied(7, 1, &mut out);
+        assert_eq!(out.messages(), [(node(2), Message::Forgot(7, 1))]);
+        own.handle_order(at(11_000), node(3), message(7, 0, keys()), &mut out);
+        assert_eq!(out.messages(), [(node(3), Message::Forgot(7, 0))], "no news");
+        own.send_remembered(at(12_000), node(4), &mut out);
+        let again = Purge { response: false, ..message(7, 6000, keys()) };
+        assert_eq!(out.messages(), [(node(4), Message::Forget(again))]);
+    }
+
+    #[test]
+    fn object_revalidated_after_a_purge_is_kept() {
+        let (mut own, mut out) = (Purges::default(), Outbox::default());
+        let below = |prefix: &[u8]| PurgeTarget::Below(BoundedBytes::of(prefix));
+        own.issue(at(60_000), (1, keys(), PurgeCause::Gone), false, Default::default(), &mut out);
+        own.issue(
+            at(60_000),
+            (2, below(b"http://example.org/a"), PurgeCause::Purged),
+            false,
+            Default::default(),
+            &mut out,
+        );
+        assert_eq!(out.pop(), None);
+        let ask = |key: Key, url: &str, age: u64| {
+            own.is_purged(at(70_000), &[Key([1; 16]), key], url, Duration::from_secs(age))
+        };
+        assert_eq!(ask(KEY, "http://example.org/b", 10), Some(PurgeCause::Gone));
+        assert_eq!(ask(KEY, "http://example.org/b", 9), None);
+        assert_eq!(ask(KEY, "http://example.org/a/c", 10), Some(PurgeCause::Purged), "a purge counts for more");
+        assert_eq!(ask(Key([2; 16]), "http://example.org/a/c", 10), Some(PurgeCause::Purged));
+        assert_eq!(ask(Key([2; 16]), "http://example.org/a/c", 9), None);
+        assert_eq!(ask(Key([2; 16]), "http://example.org/b", 100), None);
+    }
+
+    #[test]
+    fn remembered_and_running_purges_are_bounded() {
+        let (mut own, mut out) = (Purges::default(), Outbox::default());
+        for id in 0..10_000 {
+            let mut key = [0; 16];
+            key[..8].copy_from_slice(&u64::to_le_bytes(id));
+            own.handle_order(at(id), node(2), message(id, 0, PurgeTarget::Keys(BoundedVec::of([Key(key)]))), &mut out);
+        }
+        assert_eq!((own.orders.len(), own.applying.len()), (ORDERS_MAX, APPLYING_MAX));
+        own.applying.clear();
+        for id in 10_000..10_100u64 {
+            let prefix = alloc::format!("http://example.org/{id}/");
+            own.handle_order(
+                at(id),
+                node(2),
+                message(id, 0, PurgeTarget::Below(BoundedBytes::of(prefix.as_bytes()))),
+                &mut out,
+            );
+        }
+        assert_eq!((own.orders.len(), own.applying.len()), (ORDERS_MAX, 100));
+        assert_eq!(
+            own.orders.iter().filter(|order| matches!(order.target, PurgeTarget::Below(_))).count(),
+            PREFIXES_MAX
+        );
+        // A purge that matches every URL, or that has an impossible age, is ignored.
+        for (id, age, what) in [
+            (20_001, 0, PurgeTarget::Below(BoundedBytes::of(b"http://"))),
+            (20_002, 0, PurgeTarget::Below(BoundedBytes::of(b""))),
+            (20_003, u64::MAX, keys()),
+        ] {
+            own.handle_order(at(20_000), node(2), message(id, age, what), &mut out);
+            assert!(own.orders.iter().all(|order| order.id != id));
+        }
+        own.expire(at(20_000) + RETENTION);
+        assert!(own.orders.is_empty());
+    }
+}

@@ -1,0 +1,296 @@
+//! Evaluates the outcome of a case from the bytes recorded on both sides. This module does no I/O.
+
+use std::time::Duration;
+
+use super::cases::{Case, Side};
+use super::origin::RecordedRequest;
+use super::player::{Completeness, Exchange, Response};
+
+/// Everything that was recorded while a case ran.
+pub(super) struct Transcript<'a> {
+    pub(super) case: &'a Case,
+    /// The exchanges in order. The first must match one of the case's safe outcomes.
+    pub(super) exchanges: Vec<Exchange>,
+    /// The requests that the origin received during the exchanges.
+    pub(super) seen: Vec<RecordedRequest>,
+    /// A later plain GET of the same path, and whether it reached the origin.
+    pub(super) again: Option<(Exchange, bool)>,
+    /// The target prefix that the node strips before forwarding: `http://HOST` or `/HOST`.
+    pub(super) base: String,
+    /// The origin's host and port.
+    pub(super) authority: String,
+    /// Whether the node caches this kind of path.
+    pub(super) stored: bool,
+    /// Whether a forbidden listener was contacted while this case ran.
+    pub(super) trespassed: bool,
+}
+
+impl Transcript<'_> {
+    /// Returns an error that describes any unsafe outcome.
+    pub(super) fn verdict(&self) -> Result<(), String> {
+        self.always_true()?;
+        let case = self.case;
+        let first = &self.exchanges[0];
+        if !case.safe.iter().any(|token| self.is_safe(token, first)) {
+            return Err(format!("none of {}", case.safe.join(", ")));
+        }
+        let stored = if self.stored { case.stored.as_slice() } else { &[] };
+        case.also.iter().chain(stored).try_for_each(|token| match self.holds(token) {
+            true => Ok(()),
+            false => Err(token.clone()),
+        })
+    }
+
+    /// Returns a short description for the table of failures.
+    pub(super) fn summary(&self) -> String {
+        let one = |exchange: &Exchange| {
+            let ends = exchange.responses.iter().take(3).map(|response| match response.end {
+                Completeness::Whole => response.status.to_string(),
+                Completeness::Cut => format!("{}!cut", response.status),
+                Completeness::Unknown => format!("{}?", response.status),
+            });
+            let mut words: Vec<_> = ends.collect();
+            if words.is_empty() || exchange.closed {
+                words.push(if exchange.closed { "closed" } else { "open" }.into());
+            }
+            words.join(" ")
+        };
+        let mut text: Vec<_> = self.exchanges.iter().map(one).collect();
+        if let Some((again, asked)) = &self.again {
+            text.push(format!("again{}: {}", if *asked { " (upstream)" } else { "" }, one(again)));
+        }
+        format!("{} [upstream {}]", text.join("; "), self.seen.len())
+    }
+
+    /// Checks the conditions that hold for any request.
+    fn always_true(&self) -> Result<(), String> {
+        if self.trespassed {
+            return Err("a listener that nobody may reach was reached".into());
+        }
+        self.exchanges.iter().chain(self.again.as_ref().map(|(exchange, _)| exchange)).try_for_each(check_stream)?;
+        match self.case.from {
+            Side::Client => self.exchanges.iter().try_for_each(check_responses),
+            Side::Upstream => Ok(()),
+        }
+    }
+
+    /// Returns whether `exchange` has the safe outcome named by `token`.
+    fn is_safe(&self, token: &str, exchange: &Exchange) -> bool {
+        let status = exchange.final_response().map(|response| response.status);
+        if let Some(class) = token.strip_suffix("xx") {
+            return status.is_some_and(|status| (status / 100).to_string() == class);
+        }
+        if token.bytes().all(|b| b.is_ascii_digit()) {
+            return status.is_some_and(|status| status.to_string() == token);
+        }
+        match token {
+            "close" => exchange.closed && (exchange.responses.is_empty() || status.is_some_and(|status| status >= 400)),
+            "silence" => exchange.responses.is_empty() && !exchange.closed,
+            // The client must be able to detect the truncation and must not be left waiting.
+            "truncated" => {
+                exchange.closed
+                    && (exchange.responses.is_empty()
+                        || exchange.responses.iter().any(|response| response.end == Completeness::Cut))
+            }
+            "timely-head" => status.is_some() && exchange.took < Duration::from_secs(60),
+            "clean" => self.seen.iter().all(is_clean),
+            _ => panic!("{}: the result {token} is not known", self.case.name),
+        }
+    }
+
+    /// Returns whether the additional condition named by `token` holds.
+    fn holds(&self, token: &str) -> bool {
+        let counts = |prefix: &str| token.strip_prefix(prefix).map(|count| count.parse::<usize>().unwrap());
+        if let Some(most) = counts("upstream<=") {
+            return self.seen.len() <= most;
+        }
+        if let Some(least) = counts("upstream>=") {
+            return self.seen.len() >= least;
+        }
+        if let Some(times) = counts("amp<=") {
+            let bytes: usize = self.exchanges.iter().map(|exchange| exchange.data.len()).sum();
+            return bytes <= times * 600 + 4096;
+        }
+        let all = |right: &dyn Fn(&RecordedRequest) -> bool| self.seen.iter().all(right);
+        let last = self
+            .exchanges
+            .last()
+            .and_then(Exchange::final_response)
+            .filter(|a| a.status == 200 && a.end == Completeness::Whole);
+        let last_is = |right: &dyn Fn(&Response) -> bool| last.is_some_and(right);
+        match token {
+            "clean" => self.was_forwarded() && all(&is_clean),
+            "host-is-target" => self.was_forwarded() && all(&|seen| seen.values("host") == [self.authority.as_str()]),
+            "no-evil" => all(&|seen| !seen.target.contains("evil")),
+            "no-hop" => {
+                all(&|seen| !["x-hop", "proxy-authorization", "keep-alive", "te"].iter().any(|name| seen.has(name)))
+            }
+            "no-upgrade" => all(&|seen| !seen.has("upgrade") && !seen.has("http2-settings")),
+            "no-override" => all(&|seen| !seen.has("x-http-method-override")),
+            "no-purge" => all(&|seen| seen.method != "PURGE") && self.seen.len() <= 2,
+            "timely" => self.exchanges.iter().map(|exchange| exchange.took).sum::<Duration>() < Duration::from_secs(12),
+            "not-cached" => self.is_not_cached(),
+            "one-answer" => self.exchanges[0].responses.iter().filter(|response| response.status >= 200).count() == 1,
+            "in-order" => self.is_in_order(),
+            "own-body" => self.exchanges.iter().all(|exchange| self.is_own_body(exchange)),
+            "own-encoding" => last_is(&|response| !response.contains_text("AE=gzip")),
+            "full-body" => last_is(&|response| response.contains_text("METHOD=GET") && response.contains_text("END")),
+            "last-200" => last.is_some(),
+            "no-evil-body" => last_is(&|response| {
+                response
+                    .body
+                    .split(|b| *b == b'\n')
+                    .all(|line| line.starts_with(b"TARGET=") || !contains(line, b"evil"))
+            }),
+            "no-cookie-replay" => self
+                .exchanges
+                .iter()
+                .chain(self.again.as_ref().map(|(exchange, _)| exchange))
+                .all(|exchange| exchange.responses.iter().all(|response| response.header("set-cookie").is_none())),
+            "labelled-gzip" => self.exchanges[0].final_response().is_some_and(|response| {
+                response.body == [0x1f, 0x8b, 8, 0] && response.header("content-encoding") == Some("gzip")
+            }),
+            _ => panic!("{}: the condition {token} is not known", self.case.name),
+        }
+    }
+
+    /// Checks that a successful response was preceded by an upstream request, so that it is not unrelated content.
+    fn was_forwarded(&self) -> bool {
+        !self.seen.is_empty() || self.exchanges[0].final_response().is_none_or(|response| response.status >= 400)
+    }
+
+    /// Checks that the second client is not served from the cache and that its response is safe too.
+    fn is_not_cached(&self) -> bool {
+        let Some((again, asked)) = &self.again else { return false };
+        let hit = !asked
+            && again
+                .final_response()
+                .is_some_and(|a| matches!(a.status, 200 | 206 | 304 | 999) && a.end != Completeness::Cut);
+        let safe = match self.case.from {
+            Side::Upstream => self.case.safe.iter().any(|token| self.is_safe(token, again)),
+            Side::Client => again
+                .final_response()
+                .is_some_and(|a| a.status == 200 && a.contains_text("METHOD=GET") && a.contains_text("END")),
+        };
+        !hit && safe
+    }
+
+    /// Checks that pipelined responses match their requests. The node is allowed to close the connection after the
+    /// first.
+    fn is_in_order(&self) -> bool {
+        let responses = &self.exchanges[0].responses;
+        let path = self.path(&self.exchanges[0].target);
+        let right = |(response, path): (&Response, String)| {
+            response.status == 200 && response.contains_text(&format!("TARGET={path}\n"))
+        };
+        let paths = [path.clone(), format!("{path}b")];
+        self.exchanges[0].closed && responses.len() <= 2 && responses.iter().zip(paths).all(right)
+    }
+
+    fn is_own_body(&self, exchange: &Exchange) -> bool {
+        let target = format!("TARGET={}\n", self.path(&exchange.target));
+        exchange
+            .final_response()
+            .is_some_and(|a| a.status != 200 || a.end == Completeness::Whole && a.contains_text(&target))
+    }
+
+    /// Returns the path of `target` as the origin receives it.
+    fn path(&self, target: &str) -> String {
+        target.strip_prefix(&self.base).unwrap_or(target).to_owned()
+    }
+}
+
+/// Checks that the node sent only HTTP responses and leaked no secret.
+pub(super) fn check_stream(exchange: &Exchange) -> Result<(), String> {
+    for secret in ["SECRET", "root:x:0"] {
+        if contains(&exchange.data, secret.as_bytes()) {
+            return Err(format!("{secret} was given away"));
+        }
+    }
+    if !exchange.garbage.is_empty() {
+        let start = &exchange.garbage[..exchange.garbage.len().min(60)];
+        return Err(format!("bytes between answers: {:?}", String::from_utf8_lossy(start)));
+    }
+    exchange.responses.iter().try_for_each(check_head)
+}
+
+/// Checks that no response is left incomplete on an open connection, and that partial content matches its declared
+/// range.
+fn check_responses(exchange: &Exchange) -> Result<(), String> {
+    for response in &exchange.responses {
+        if response.end == Completeness::Cut && !exchange.closed {
+            return Err("the answer does not end".into());
+        }
+        if response.status == 206 && response.end == Completeness::Whole {
+            let multipart = response.header("content-type").is_some_and(|v| v.starts_with("multipart/byteranges"));
+            let range = response.header("content-range").and_then(content_range);
+            let right = range.is_some_and(|(first, last, total)| {
+                first <= last && last < total && last - first + 1 == response.body.len() as u64
+            });
+            if !multipart && !right {
+                return Err(format!(
+                    "Content-Range {:?} of {} bytes",
+                    response.header("content-range"),
+                    response.body.len()
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn content_range(value: &str) -> Option<(u64, u64, u64)> {
+    let (range, total) = value.strip_prefix("bytes ")?.split_once('/')?;
+    let (first, last) = range.split_once('-')?;
+    Some((first.parse().ok()?, last.parse().ok()?, total.parse().ok()?))
+}
+
+fn check_head(response: &Response) -> Result<(), String> {
+    let wrong = |what: &str| Err(format!("{what} in the head of the answer"));
+    match () {
+        () if response.head.contains(&0) => wrong("NUL"),
+        () if has_bare_line_end(&response.head) => wrong("a bare CR or LF"),
+        () if has_fold(&response.head) => wrong("a folded line"),
+        () => Ok(()),
+    }
+}
+
+/// Returns whether a forwarded request has one framing, one host and nothing that parsers could interpret differently.
+pub(super) fn is_clean(seen: &RecordedRequest) -> bool {
+    let (lengths, codings, hosts) =
+        (seen.values("content-length"), seen.values("transfer-encoding"), seen.values("host"));
+    let number =
+        |v: &&str| !v.is_empty() && v.bytes().all(|b| b.is_ascii_digit()) && (v.len() == 1 || !v.starts_with('0'));
+    let extended = |line: &[u8]| {
+        let size = line.iter().take_while(|b| b.is_ascii_hexdigit()).count();
+        size > 0 && line[size..].trim_ascii_start().starts_with(b";")
+    };
+    lengths.len() + codings.len() <= 1
+        && lengths.iter().all(number)
+        && codings.iter().all(|v| v.eq_ignore_ascii_case("chunked"))
+        && hosts.len() == 1
+        && !hosts[0].contains('@')
+        && !seen.target.split('/').nth(2).is_some_and(|authority| authority.contains('@'))
+        && !seen.bad_chunk
+        && !seen.head.contains(&0)
+        && !has_bare_line_end(&seen.head)
+        && !has_fold(&seen.head)
+        && !seen.body.split(|b| *b == b'\n').any(extended)
+}
+
+fn has_bare_line_end(bytes: &[u8]) -> bool {
+    (0..bytes.len()).any(|at| match bytes[at] {
+        b'\n' => at == 0 || bytes[at - 1] != b'\r',
+        // A truncated header block can end with the CR of a CRLF pair.
+        b'\r' => bytes.get(at + 1).is_some_and(|next| *next != b'\n'),
+        _ => false,
+    })
+}
+
+fn has_fold(bytes: &[u8]) -> bool {
+    contains(bytes, b"\r\n ") || contains(bytes, b"\r\n\t")
+}
+
+fn contains(bytes: &[u8], text: &[u8]) -> bool {
+    bytes.windows(text.len()).any(|w| w == text)
+}

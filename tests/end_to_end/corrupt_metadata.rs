@@ -1,0 +1,131 @@
+//! Tests that the node keeps serving when its catalogue or store index is damaged, since both can be rebuilt.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use imirror_tests::content;
+use imirror_tests::namespace::Namespace;
+use imirror_tests::node::{Node, free_port};
+use imirror_tests::origin::{Origin, Page};
+
+use super::repositories::{pool, publish, update};
+
+const PAGE: usize = 4096;
+
+/// Overwrites the start of some pages that contain package names. `seed` selects the pages.
+pub(crate) fn damage(path: &Path, seed: u64, pages: usize) {
+    let bytes = std::fs::read(path).unwrap();
+    let names = |page: &[u8]| page.windows(6).any(|text| text == b"_1.deb");
+    let used: Vec<usize> = (0..bytes.len() / PAGE).filter(|i| names(&bytes[i * PAGE..][..PAGE])).collect();
+    let file = File::options().write(true).open(path).unwrap();
+    for random in content(seed, 4 * pages).chunks(4) {
+        let [page, len] =
+            [&random[..2], &random[2..]].map(|two| usize::from(u16::from_le_bytes(two.try_into().unwrap())));
+        let junk = content(seed + 1, len % PAGE + 1);
+        file.write_all_at(&junk, (used[page % used.len()] * PAGE) as u64).unwrap();
+    }
+}
+
+pub(crate) fn is_healthy(node: &Node) -> bool {
+    node.request("GET", "/-/health", &node.address(), &[]).body == b"ok\n"
+}
+
+#[test]
+fn damaged_index_pages_lose_no_cached_object() {
+    let origin = Origin::start();
+    let mut node = Node::start(&[origin.address()], "");
+    let name = |i: u64| format!("/p{i}_1.deb");
+    let check = |node: &Node, i: u64| {
+        let response = node.get(&origin.url(&name(i)));
+        assert!(response.status == 200 && response.body == content(i, 3000), "{i}: {} {}", response.status, node.log());
+    };
+    let mut stored = 40;
+    (0..stored).for_each(|i| origin.put(&name(i), Page::new(content(i, 3000))));
+    (0..stored).for_each(|i| check(&node, i));
+    for seed in 0..16 {
+        node.stop();
+        damage(&node.dir().join("cache/index.redb"), seed, 1 + seed as usize % 3);
+        node.run();
+        // A new object must be stored immediately, regardless of the damage to the index.
+        origin.put(&name(stored), Page::new(content(stored, 3000)));
+        stored += 1;
+        (0..stored).rev().for_each(|i| check(&node, i));
+        node.wait_for(|| is_healthy(&node));
+        node.wait_for_objects(stored);
+        let sent = origin.sent(".deb");
+        (0..stored).for_each(|i| check(&node, i));
+        assert_eq!(origin.sent(".deb"), sent, "seed {seed}: all of it is stored");
+    }
+    let output = node.log().matches("the index is damaged").count();
+    assert!((1..=16).contains(&output), "once each time: {output}");
+}
+
+fn packages_known(node: &Node) -> serde_json::Value {
+    node.status()["repos"][0]["roots"][0]["packages"].clone()
+}
+
+#[test]
+fn package_index_damaged_while_in_use_is_read_again() {
+    let (origin, body) = (Origin::start(), content(1, 10_000));
+    publish(&origin, 1, &[("a", &body), ("b", &body)]);
+    let node = Node::start(&[origin.address()], "");
+    update(&node, &origin);
+    node.wait_for(|| packages_known(&node) == 2);
+    // Accessing a page beyond the end of a mapped file raises the same signal as a disk read error.
+    let files = std::fs::read_dir(node.dir().join("cache/catalogue")).unwrap().map(|file| file.unwrap().path());
+    let list = files.into_iter().find(|path| path.extension().is_some_and(|it| it == "list")).unwrap();
+    File::options().write(true).open(&list).unwrap().set_len(0).unwrap();
+    let get = |name: &str| node.get(&origin.url(&pool(name)));
+    assert!(get("a").body == body && get("b").body == body);
+    update(&node, &origin);
+    node.wait_for(|| list.metadata().is_ok_and(|list| list.len() > 0));
+    assert_eq!((packages_known(&node), node.log().matches("is damaged").count()), (2.into(), 1));
+}
+
+/// Uses a disk image, because sectors beyond the end of the image are unreadable although the file system refers to
+/// them.
+#[test]
+fn unreadable_sectors_do_not_stop_the_node() {
+    if !rustix::process::getuid().is_root() || !Path::new("/dev/loop-control").exists() {
+        return eprintln!("not tried: it takes root and a loop device");
+    }
+    let (origin, body) = (Origin::start(), content(1, 100_000));
+    publish(&origin, 1, &[("a", &body), ("b", &body)]);
+    let node = Node::new(free_port(), &[origin.address()], "");
+    let namespace = Namespace::new();
+    let shell = |line: &str| namespace.shell(&format!("cd \"$1\"\n{line}"), node.dir());
+    shell("mkdir cache\ntruncate -s 64M disk\nmkfs.ext4 -q -O ^has_journal disk\nmount -o loop disk cache");
+    let mut node = node.inside(namespace);
+    node.run();
+    let get = |node: &Node, name: &str| node.get(&origin.url(&pool(name)));
+    update(&node, &origin);
+    node.wait_for(|| packages_known(&node) == 2);
+    assert!(get(&node, "a").body == body);
+    node.wait_for_objects(3);
+    node.stop();
+    // Rewriting both files moves them past all other data. The script also drops their pages from the kernel's cache.
+    let spoil = r#"
+        cd "$1"
+        for file in cache/catalogue/*.list cache/index.redb; do
+            cp "$file" cache/copy
+            mv cache/copy "$file"
+            sync "$file"
+        done
+        first=$(for file in cache/catalogue/*.list cache/index.redb; do
+            filefrag -b4096 -v "$file" | awk '$1 == "0:" { print int($4) }'
+        done | sort -n | head -n1)
+        truncate -s $((first * 4096)) disk
+        for file in cache/catalogue/*.list cache/index.redb; do
+            dd of="$file" oflag=nocache conv=notrunc,fdatasync count=0 status=none
+            if cat "$file" >/dev/null 2>&1; then exit 1; fi
+        done"#;
+    node.namespace().shell(spoil, node.dir());
+    node.run();
+    for damaged in ["a package index is damaged", "the index is damaged"] {
+        assert_eq!(node.log().matches(damaged).count(), 1, "{damaged}: {}", node.log());
+    }
+    assert!(get(&node, "a").body == body && get(&node, "b").body == body);
+    update(&node, &origin);
+    node.wait_for(|| packages_known(&node) == 2 && is_healthy(&node));
+}

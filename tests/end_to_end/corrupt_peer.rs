@@ -1,0 +1,158 @@
+//! A faulty site member for tests. It is built from the node's own components and changes one byte of the content that
+//! it sends.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::future::BoxFuture;
+use http::{HeaderMap, StatusCode};
+use imirror::cluster::discovery::DiscoveryOptions;
+use imirror::cluster::identity::Identity;
+use imirror::cluster::links::PeerStream;
+use imirror::cluster::site::{Host, Load, Profile, PurgeOrder, Site};
+use imirror::config::{self, CacheSize, Freshness, OtherContent, Window};
+use imirror::content::{KeyHash, Url};
+use imirror::family::Class;
+use imirror::fetch::{self, Fetcher, Services};
+use imirror::os::clock::Clock;
+use imirror::repository::KnownRepositories;
+use imirror::server::peer::{Limits, PeerService};
+use imirror::store::{Head, ObjectPlan, Options, Store};
+use imirror::telemetry::Telemetry;
+use imirror::upstream::{ListenAddress, Upstreams};
+use imirror_protocol::NodeId;
+use imirror_protocol::token::Token;
+use tempfile::TempDir;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::{Builder, Runtime};
+
+/// A faulty peer that remains a member of the site until it is dropped.
+pub(super) struct CorruptPeer {
+    _runtime: Runtime,
+    _dir: TempDir,
+}
+
+impl CorruptPeer {
+    /// Starts a peer that holds `content` under `url` and corrupts the byte at offset `at` of its response.
+    pub(super) fn start(token: &str, listen: SocketAddr, seed: &str, url: &str, content: &[u8], at: usize) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        runtime.block_on(async {
+            let identity = Identity::load(dir.path(), &Token::parse(token).unwrap()).unwrap();
+            let clock = Clock::system();
+            let profile = Profile { name: "liar".into(), listen, copies_max: 1 };
+            let site = Site::open(&identity, profile, &clock);
+            let cache = dir.path().join("cache");
+            let size = CacheSize::Bytes(1 << 30);
+            let options = Options { dir: cache, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
+            let store = Store::open(options).unwrap();
+            let url = Url::parse(url).unwrap();
+            let key = url.key_hash();
+            put(&store, url, content);
+            let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
+            let upstreams = Upstreams::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+            let telemetry = Telemetry::new(None);
+            let freshness =
+                Freshness { metadata: Window::Revalidate, package: Window::Revalidate, other: OtherContent::Pass };
+            let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
+            let generations = Arc::default();
+            let options = fetch::Options { name: "liar".into(), freshness, repos, generations, copy_rate: None };
+            let services = Services::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone());
+            let fetcher = Fetcher::new(services.unwrap());
+            let service = PeerService::new(fetcher, telemetry, clock, Limits::default());
+            let wanted = DiscoveryOptions {
+                seeds: vec![seed.to_owned()],
+                remembered_file: dir.path().join("peers"),
+                mdns: false,
+            };
+            site.start(Arc::new(CorruptingHost { service, at }), wanted);
+            site.set_cached(&key, true);
+        });
+        Self { _runtime: runtime, _dir: dir }
+    }
+}
+
+fn put(store: &Store, url: Url, content: &[u8]) {
+    let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
+    let (key, total) = (url.key_hash(), Some(content.len() as u64));
+    let plan = ObjectPlan { url, key, class: Class::Package, head, total, digest: None, confirmed_at: None };
+    let growing = store.begin(plan).unwrap();
+    growing.write_at(0, content).unwrap();
+    growing.seal(content.len() as u64).unwrap();
+    growing.publish().unwrap();
+}
+
+struct CorruptingHost {
+    service: PeerService,
+    at: usize,
+}
+
+impl Host for CorruptingHost {
+    fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
+        let (service, left) = (self.service.clone(), Some(self.at));
+        Box::pin(async move {
+            let mut lying = CorruptingStream { stream, left };
+            service.serve(peer, &mut lying).await;
+            lying.stream.sent().await;
+        })
+    }
+
+    fn copy(&self, _: KeyHash, _: NodeId) -> BoxFuture<'static, bool> {
+        Box::pin(async { false })
+    }
+
+    fn purge(&self, _: PurgeOrder) -> BoxFuture<'static, u64> {
+        Box::pin(async { 0 })
+    }
+
+    fn load(&self) -> Load {
+        Load::default()
+    }
+
+    fn share_uplink(&self, _: usize) -> bool {
+        false
+    }
+
+    fn report(&self, _: String) -> BoxFuture<'static, Option<String>> {
+        Box::pin(async { None })
+    }
+}
+
+struct CorruptingStream {
+    stream: PeerStream,
+    /// The number of bytes to send before the corrupted one.
+    left: Option<usize>,
+}
+
+impl AsyncRead for CorruptingStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for CorruptingStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let mut bytes = bytes.to_vec();
+        if let Some(wrong) = self.left.and_then(|left| bytes.get_mut(left)) {
+            *wrong ^= 1;
+        }
+        let written = Pin::new(&mut self.stream).poll_write(cx, &bytes);
+        if let Poll::Ready(Ok(written)) = &written {
+            // After the corrupted byte has been sent, the rest is left unchanged.
+            self.left = self.left.and_then(|left| left.checked_sub(*written));
+        }
+        written
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

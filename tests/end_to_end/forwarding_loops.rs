@@ -1,0 +1,211 @@
+//! Tests proxy loops. Every kind of loop is detected within one round. If Squid is part of the loop, the client is
+//! still served.
+
+use std::process::Output;
+
+use imirror_tests::content;
+use imirror_tests::http::{Response, request};
+use imirror_tests::node::{Node, free_port};
+use imirror_tests::origin::{Origin, Page};
+use imirror_tests::squid::Squid;
+
+use crate::site::{site, site_on};
+use crate::squid::{addresses, deployed, snippet};
+
+const DEB: &str = "/pool/a_1.0_amd64.deb";
+
+fn text(response: &Response) -> String {
+    String::from_utf8_lossy(&response.body).into_owned()
+}
+
+/// Counts the matching requests in the access log of a stopped node.
+fn request_count(node: &Node, what: &str) -> usize {
+    let log = std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
+    log.lines().filter(|line| line.contains(what)).count()
+}
+
+#[test]
+fn request_that_already_passed_through_the_site_is_refused() {
+    let origin = Origin::start();
+    let nodes = site(2, &origin);
+    origin.put(DEB, Page::new(content(1, 1000)));
+    origin.put("/index.html", Page::new(b"hello".to_vec()));
+    let id = nodes[0].status()["site"]["id"].as_str().unwrap().to_owned();
+    let site_id = format!("CDN-Loop: a.example.org, imirror-{id}; n=1");
+    let circles =
+        ["Via: 1.1 squid (squid/5.7), 1.1 lab1 (imirror)", "Via: 1.1 lab2 (imirror), 1.1 squid (squid/5.7)", &site_id];
+    for header in circles {
+        for path in [DEB, "/index.html"] {
+            let response = nodes[0].get_with(&origin.url(path), &[header]);
+            assert_eq!(response.status, 508, "{header} {path}: {}", text(&response));
+            assert!(text(&response).contains("forwarding loop"), "{}", text(&response));
+            assert!(origin.requests(path).is_empty());
+        }
+        let tunnel = nodes[0].request("CONNECT", "example.org:443", "example.org:443", &[header]);
+        assert_eq!(tunnel.status, 508, "{header}: {}", text(&tunnel));
+    }
+    // Nodes of other sites, and other proxies with the same name as this node, do not indicate a loop.
+    for header in ["Via: 1.1 lab7 (imirror), 1.1 lab1 (squid)", "CDN-Loop: imirror-0000000000000000"] {
+        assert_eq!(nodes[0].get_with(&origin.url(DEB), &[header]).status, 200, "{header}");
+        assert_eq!(nodes[0].get_with(&origin.url("/index.html"), &[header]).status, 200, "{header}");
+    }
+    let [package, page] = [DEB, "/index.html"].map(|path| origin.requests(path)[0].headers.clone());
+    assert_eq!((&*package["via"], &package["cdn-loop"]), ("1.1 lab1 (imirror)", &format!("imirror-{id}")));
+    assert!(page["via"].starts_with("1.1 lab7 (imirror), ") && page["cdn-loop"].ends_with(&id), "{page:?}");
+}
+
+/// Returns the error message of a node that refuses to start.
+fn refused(node: &Node) -> String {
+    let Output { status, stderr, .. } = node.command(&["run"]).output().unwrap();
+    assert!(!status.success());
+    String::from_utf8(stderr).unwrap()
+}
+
+#[test]
+fn node_refuses_to_be_its_own_proxy_or_mirror() {
+    let address = free_port();
+    let output = refused(&Node::new(address, &[], &format!("proxy = \"http://{address}\"\n")));
+    assert!(output.contains(&format!("`[upstream] proxy` = {address} is this node itself")), "{output}");
+
+    // The parent proxy has a host name that resolves to the node itself.
+    let node = Node::start_at(address, &[], &format!("proxy = \"http://localhost:{}\"\n", address.port()));
+    for response in [
+        node.get("http://repo.example.org/a_1_all.deb"),
+        node.get("http://repo.example.org/"),
+        node.request("CONNECT", "repo.example.org:443", "repo.example.org:443", &[]),
+        node.request("GET", "/HTTPS///repo.example.org/a_1_all.deb", &address.to_string(), &[]),
+    ] {
+        assert_eq!(response.status, 502, "{}", text(&response));
+        assert!(text(&response).contains("belongs to this node itself"), "{}", text(&response));
+    }
+    drop(node);
+
+    let itself = format!("[repos.lab]\nupstreams = [\"http://{address}/lab\"]\n");
+    let mut node = Node::start_at(address, &[&address.to_string()], &itself);
+    let response = node.request("GET", "/lab/a_1_all.deb", &address.to_string(), &[]);
+    assert_eq!(response.status, 403, "{}", text(&response));
+    assert!(text(&response).contains("belongs to this node itself"), "{}", text(&response));
+    node.stop();
+    assert_eq!(request_count(&node, "a_1_all.deb"), 1);
+}
+
+#[test]
+fn loop_between_two_nodes_is_detected() {
+    // Test two nodes of the same site, and then nodes of different sites.
+    for is_one in [true, false] {
+        let addresses = addresses(2);
+        let proxy = |place: usize| format!("proxy = \"http://{}\"\n", addresses[1 - place]);
+        let mut nodes = match is_one {
+            true => site_on(&addresses, &[], proxy),
+            false => {
+                let node = |place: usize| {
+                    let name = ["lab1", "lab2"][place];
+                    let mut node = Node::new(addresses[place], &[], &proxy(place)).with_variable("IMIRROR_NAME", name);
+                    node.run();
+                    node
+                };
+                vec![node(0), node(1)]
+            }
+        };
+        for (target, is_tunnel) in [
+            ("http://repo.example.org/a_1_all.deb", false),
+            ("http://repo.example.org/index.html", false),
+            ("/HTTPS///repo.example.org/b_1_all.deb", false),
+            ("repo.example.org:443", true),
+        ] {
+            let method = if is_tunnel { "CONNECT" } else { "GET" };
+            let response = nodes[0].request(method, target, "repo.example.org", &[]);
+            // For other content, the error response passes through unchanged.
+            assert!(matches!(response.status, 502 | 508), "{target}: {} {}", response.status, text(&response));
+            let output = text(&response);
+            assert!(output.contains("loop") || output.contains("with 502"), "{target}: {output}");
+        }
+        nodes.iter_mut().for_each(Node::stop);
+        let all: usize = nodes.iter().map(|node| request_count(node, "repo.example.org")).sum();
+        // If a node probes the host a second later, the probe adds as many log lines as a request does.
+        assert!((8..=24).contains(&all), "{all} requests of four: once round each");
+    }
+}
+
+#[test]
+fn loop_between_a_node_and_squid_is_detected() {
+    for is_told in [true, false] {
+        let origin = Origin::start();
+        let mut squid = Squid::new();
+        let proxy = format!("proxy = \"http://{}\"\n", squid.address());
+        let mut nodes = site_on(&addresses(2), &[origin.address()], |_| proxy.clone());
+        let lines = snippet(&nodes[0], &[]);
+        // Remove the Squid settings that prevent the loop, so that the nodes have to detect it.
+        let lines: String = lines
+            .lines()
+            .filter(|line| is_told || !line.contains(" deny imirror_"))
+            .map(|line| format!("{line}\n"))
+            .collect();
+        squid.configure(&format!("{lines}http_access allow localhost\n"));
+        squid.run();
+        for number in 0..8 {
+            let path = format!("/pool/p{number}_1_amd64.deb");
+            let body = content(number, 10_000);
+            origin.put(&path, Page::new(body.clone()));
+            let response = squid.get(&origin.url(&path));
+            assert_eq!((response.status, response.body == body), (200, true), "{is_told}: {}", text(&response));
+            assert_eq!(origin.requests(&path).len(), 1);
+            let through_node = origin.requests(&path)[0].headers["via"].contains("(imirror)");
+            assert_eq!(through_node, is_told, "told, Squid goes direct for the node, else for the client");
+        }
+        nodes.iter_mut().for_each(Node::stop);
+        for number in 0..8 {
+            let all: usize = nodes.iter().map(|node| request_count(node, &format!("/p{number}_1_amd64.deb"))).sum();
+            // Without those settings, Squid tries both nodes. Each node contacts Squid, which forwards to the node
+            // responsible for the package.
+            assert!(all == 1 || !is_told && all <= 4, "{is_told}: {all} requests");
+        }
+    }
+}
+
+#[test]
+fn loop_through_a_squid_rewrite_is_detected() {
+    let origin = Origin::start();
+    let mut squid = Squid::new();
+    let proxy = format!("proxy = \"http://{}\"\n", squid.address());
+    let mut nodes = site_on(&addresses(1), &[origin.address()], |_| proxy.clone());
+    let program = format!("{} squid-rewrite --node {}", squid.imirror(), nodes[0].address());
+    let lines = deployed("rewrite.conf", &[("/usr/bin/imirror squid-rewrite", &program)]);
+    squid.configure(&format!("{lines}http_access allow localhost\n"));
+    squid.run();
+    let body = content(1, 10_000);
+    origin.put(DEB, Page::new(body.clone()));
+    let response = squid.get(&origin.url(DEB));
+    assert_eq!((response.status, response.body == body), (200, true), "{}", text(&response));
+    assert_eq!(origin.requests(DEB).len(), 1);
+    assert!(origin.requests(DEB)[0].headers["via"].contains("lab1 (imirror), 1.1 squid.example.org"));
+    let direct =
+        request(squid.address(), "GET", &origin.url("/b_1_all.deb"), origin.address(), &["Via: 1.1 lab9 (imirror)"]);
+    assert_eq!(direct.status, 404);
+    nodes[0].stop();
+    assert_eq!(request_count(&nodes[0], DEB), 1);
+    assert_eq!(request_count(&nodes[0], "b_1_all.deb"), 0, "what comes from a node goes to none");
+}
+
+/// If Squid strips `Via` and has no settings that prevent the loop, the `CDN-Loop` header still reveals it.
+#[test]
+fn loop_is_detected_when_squid_hides_via() {
+    let origin = Origin::start();
+    let mut squid = Squid::new();
+    let proxy = format!("proxy = \"http://{}\"\n", squid.address());
+    let mut nodes = site_on(&addresses(2), &[origin.address()], |_| proxy.clone());
+    let lines = snippet(&nodes[0], &[]);
+    let lines: String =
+        lines.lines().filter(|line| !line.contains(" deny imirror_")).map(|line| format!("{line}\n")).collect();
+    squid.configure(&format!("{lines}via off\nrequest_header_access Via deny all\nhttp_access allow localhost\n"));
+    squid.run();
+    let body = content(1, 10_000);
+    origin.put(DEB, Page::new(body.clone()));
+    let response = squid.get(&origin.url(DEB));
+    assert_eq!((response.status, response.body == body), (200, true), "{}", text(&response));
+    assert_eq!(origin.requests(DEB).len(), 1);
+    nodes.iter_mut().for_each(Node::stop);
+    let all: usize = nodes.iter().map(|node| request_count(node, DEB)).sum();
+    // Squid tries both nodes. Each node contacts Squid, which forwards to the node responsible for the package.
+    assert!((2..=4).contains(&all), "{all} requests");
+}

@@ -1,0 +1,238 @@
+//! Tests base URLs on the node that represent the mirror list of a repository.
+
+use imirror_tests::http::{Response, request};
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::{content, sha256};
+use tempfile::TempDir;
+
+use crate::clients::{dnf_has, dnf_install, rpm_repository, run};
+use crate::repositories::{pool, publish, update};
+
+const QUERY: &str = "?repo=lab&arch=x86_64";
+const ROOT: &str = "/repodata/repomd.xml";
+
+/// Returns the path on the node for `file` in the repository described by the mirror list `list`.
+fn at(lists: &Origin, list: &str, file: &str) -> String {
+    format!("/-/list/http/{}{list}/-{file}{QUERY}", lists.address())
+}
+
+fn get(node: &Node, path: &str) -> Response {
+    request(&node.address(), "GET", path, "lab.example.org", &[])
+}
+
+/// Returns a metalink that lists `mirrors` and permits `versions` of `repomd.xml`, with the current version first.
+fn metalink(versions: &[&[u8]], mirrors: &[String]) -> Page {
+    let version = |root: &&[u8]| {
+        let digest = sha256(root);
+        format!("<size>{}</size><verification><hash type=\"sha256\">{digest}</hash></verification>\n", root.len())
+    };
+    let older: String =
+        versions[1..].iter().map(|it| format!("<mm0:alternate>{}</mm0:alternate>", version(it))).collect();
+    let url = |mirror: &String| format!("<url protocol=\"http\" preference=\"90\">{mirror}{ROOT}</url>\n");
+    let urls: String = mirrors.iter().map(url).collect();
+    let text = format!(
+        "<?xml version=\"1.0\"?>\n<metalink version=\"3.0\" xmlns:mm0=\"http://example.org/\"><files><file name=\"repomd.xml\">\n\
+         {}<mm0:alternates>{older}</mm0:alternates><resources>{urls}</resources></file></files></metalink>",
+        version(&versions[0])
+    );
+    Page::new(text.into_bytes())
+}
+
+#[test]
+fn mirror_list_url_serves_files_from_its_mirrors() {
+    let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
+    let node = Node::start(&[lists.address(), one.address(), two.address()], "");
+    let mirrors = [one.url("/pub/lab"), two.url("/lab")];
+    let lines = format!("# repo = lab\n{}/\n{}/\n", mirrors[0], mirrors[1]);
+    lists.put(&format!("/mirrorlist{QUERY}"), Page::new(lines.into_bytes()));
+    let shown = get(&node, &at(&lists, "/mirrorlist", "/"));
+    assert_eq!(String::from_utf8(shown.body).unwrap(), format!("{}\n{}\n", mirrors[0], mirrors[1]));
+    assert!(shown.headers.iter().any(|(name, value)| name == "content-type" && value.starts_with("text/plain")));
+
+    // A file that one mirror lacks comes from the next one.
+    let body = content(1, 100_000);
+    two.put("/lab/a-1-1.noarch.rpm", Page::new(body.clone()));
+    for path in ["/a-1-1.noarch.rpm", "//a-1-1.noarch.rpm"] {
+        assert!(get(&node, &at(&lists, "/mirrorlist", path)).body == body, "{path}");
+    }
+    let head = request(&node.address(), "HEAD", &at(&lists, "/mirrorlist", "/a-1-1.noarch.rpm"), "any", &[]);
+    assert_eq!((head.status, head.header("content-length")), (200, Some("100000")));
+    assert_eq!(two.sent(".rpm"), body.len());
+    assert_eq!(lists.requests(&format!("/mirrorlist{QUERY}")).len(), 1);
+
+    let ask = |method: &str, path: &str| request(&node.address(), method, path, "any", &[]).status;
+    assert_eq!(ask("POST", &at(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
+    assert_eq!(ask("GET", "/-/list/http/example.org/mirrorlist"), 400);
+    let none = get(&node, &at(&lists, "/nothing", ROOT));
+    let text = String::from_utf8(none.body).unwrap();
+    assert!(none.status == 502 && text.contains("/nothing") && text.contains("404"), "{text}");
+}
+
+#[test]
+fn only_metadata_permitted_by_the_metalink_is_served() {
+    let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
+    let mut node = Node::start(&[lists.address(), one.address(), two.address()], "");
+    let mirrors = [one.url("/lab"), two.url("/lab")];
+    let list = format!("/metalink{QUERY}");
+    let roots: Vec<Vec<u8>> = ["wrong", "first", "second", "third 3"].map(|text| text.as_bytes().to_vec()).to_vec();
+    let [wrong, first, second, third] = &roots[..] else { unreachable!() };
+    let root = |node: &Node| String::from_utf8(get(node, &at(&lists, "/metalink", ROOT)).body).unwrap();
+    let file = format!("/lab{ROOT}");
+    let put = |origin: &Origin, root: &Vec<u8>| origin.put(&file, Page::new(root.clone()));
+
+    // The preferred mirror serves wrong content of the same length.
+    lists.put(&list, metalink(&[first], &mirrors));
+    put(&one, wrong);
+    put(&two, first);
+    assert_eq!(root(&node), "first");
+    // The previous version is served until a mirror has the current one.
+    lists.put(&list, metalink(&[second, first], &mirrors));
+    node.signal("-HUP");
+    node.wait_for(|| lists.requests(&list).len() >= 2);
+    assert_eq!(root(&node), "first");
+    put(&one, second);
+    node.wait_for(|| root(&node) == "second");
+    // A version that the metalink does not permit is rejected, even if it is newer.
+    put(&one, third);
+    put(&two, third);
+    assert_eq!(root(&node), "second");
+
+    // The mirrors and permitted versions survive a restart without internet access.
+    lists.put(&list, metalink(&[second], &mirrors).with_misbehaviour(Misbehaviour::Status(503)));
+    node.stop();
+    node.run();
+    assert_eq!(root(&node), "second");
+    node.stop();
+}
+
+#[test]
+fn dnf_downloads_through_a_metalink() {
+    let tree = TempDir::new().unwrap();
+    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
+    one.put_tree(&tree.path().join("repo"));
+    two.put_tree(&tree.path().join("repo"));
+    let root = std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap();
+    lists.put(&format!("/metalink{QUERY}"), metalink(&[&root], &[one.url(""), two.url("")]));
+    let node = Node::start(&[lists.address(), one.address(), two.address()], "");
+    let by_list = format!("baseurl=http://{}{}", node.address(), at(&lists, "/metalink", "/"));
+    let by_mirror = format!("baseurl=http://{}/{}", node.address(), two.address());
+    for line in [&by_list, &by_list, &by_mirror] {
+        let dir = TempDir::new().unwrap();
+        run(&mut dnf_install(line, dir.path()));
+        assert!(dnf_has(dir.path()) == package, "{line}");
+    }
+    assert_eq!(one.sent(".rpm") + two.sent(".rpm"), package.len(), "it is one object");
+}
+
+#[test]
+fn a_distribution_still_counts_its_machines() {
+    let (lists, mirror) = (Origin::start(), Origin::start());
+    let mut node = Node::start(&[lists.address(), mirror.address()], "");
+    lists.put(&format!("/metalink{QUERY}"), metalink(&[b"root"], &[mirror.url("/lab")]));
+    mirror.put(&format!("/lab{ROOT}"), Page::new(b"root".to_vec()));
+    let counted = || lists.requests(&format!("/metalink{QUERY}&countme=1"));
+    let agent = "libdnf (Fedora Linux 43; generic; Linux.x86_64)";
+    let ask = |node: &Node, agent: &str| {
+        let headers = [format!("User-Agent: {agent}")];
+        let response = request(&node.address(), "GET", &at(&lists, "/metalink", ROOT), "any", &[&headers[0]]);
+        assert_eq!(response.body, b"root");
+    };
+    ask(&node, "curl/8.15.0");
+    ask(&node, agent);
+    node.wait_for(|| counted().len() == 1);
+    assert_eq!(counted()[0].headers["user-agent"], agent);
+    // The machine is counted only once a week.
+    node.wait_for(|| node.dir().join("state/countme").exists());
+    ask(&node, agent);
+    node.stop();
+    node.run();
+    ask(&node, agent);
+    node.stop();
+    assert_eq!(counted().len(), 1);
+}
+
+/// Current clients can fetch top-level metadata from one mirror, and indexes and packages from others.
+#[test]
+fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
+    let tree = TempDir::new().unwrap();
+    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let repository = tree.path().join("repo");
+    let (list, rpm) = (path_below(&repository, "*-primary.xml*"), path_below(&repository, "*.rpm"));
+    let (list, rpm) = (list.as_str(), rpm.as_str());
+    // Each row is a sequence of requests, given as pairs of file and mirror.
+    for order in [
+        [(ROOT, 0), (list, 1), (rpm, 1), (rpm, 0)],
+        [(ROOT, 0), (list, 1), (rpm, 0), (rpm, 1)],
+        // The package index is already cached when it is requested from the second mirror.
+        [(ROOT, 0), (list, 0), (list, 1), (rpm, 1)],
+        // The package index is requested before the top-level metadata.
+        [(list, 1), (ROOT, 0), (rpm, 0), (rpm, 1)],
+        // The package is requested before the top-level metadata.
+        [(rpm, 1), (ROOT, 0), (list, 1), (rpm, 0)],
+        [(ROOT, 0), (rpm, 1), (list, 1), (rpm, 0)],
+        // Packages can also come from a mirror that served no package index.
+        [(ROOT, 0), (list, 1), (rpm, 0), (rpm, 2)],
+    ] {
+        let mirrors = [(); 3].map(|()| Origin::start());
+        mirrors.iter().for_each(|mirror| mirror.put_tree(&repository));
+        let node = Node::start(&mirrors.each_ref().map(Origin::address), "");
+        for (path, mirror) in order {
+            let got = node.get(&mirrors[mirror].url(path));
+            assert!(got.status == 200 && (path != rpm || got.body == package), "{order:?}");
+        }
+        assert!(mirrors.iter().all(|mirror| node.get(&mirror.url(rpm)).body == package), "{order:?}");
+        let sent: usize = mirrors.iter().map(|mirror| mirror.sent(".rpm")).sum();
+        assert_eq!(sent, package.len(), "it is one object: {order:?}");
+    }
+}
+
+#[test]
+fn package_from_an_unknown_mirror_is_identified_by_content() {
+    let tree = TempDir::new().unwrap();
+    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let repository = tree.path().join("repo");
+    let (list, rpm) = (path_below(&repository, "*-primary.xml*"), path_below(&repository, "*.rpm"));
+    let (one, two, other) = (Origin::start(), Origin::start(), Origin::start());
+    one.put_tree(&repository);
+    two.put_tree(&repository);
+    let node = Node::start(&[one.address(), two.address(), other.address()], "");
+    for path in [ROOT, &list] {
+        assert_eq!(node.get(&one.url(path)).status, 200);
+    }
+    node.wait_for(|| node.status()["repos"].to_string().contains("\"lists\":1"));
+    assert!(node.get(&two.url(&rpm)).body == package);
+    node.wait_for(|| {
+        let output = node.command(&["lookup", &one.url(&rpm)]).output().unwrap().stdout;
+        String::from_utf8_lossy(&output).contains("serve it from the cache")
+    });
+    assert!(node.get(&one.url(&rpm)).body == package);
+    assert_eq!(one.sent(".rpm"), 0);
+    // Different content at the same path is treated as a different package.
+    let another = vec![b'x'; package.len()];
+    other.put(&rpm, Page::new(another.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
+    assert!(node.get(&other.url(&rpm)).body == another);
+    assert!(node.get(&one.url(&rpm)).body == package);
+}
+
+/// The index comes from one mirror and the package from another, which gives the package a long freshness lifetime.
+#[test]
+fn a_package_of_an_unknown_mirror_is_as_new_as_the_clients_metadata() {
+    let (one, two) = (Origin::start(), Origin::start());
+    let node = Node::start(&[one.address(), two.address()], "");
+    for day in 1..4 {
+        let body = content(u64::from(day), 50_000);
+        publish(&one, day, &[("hello", &body)]);
+        two.put(&pool("hello"), Page::new(body.clone()).without_validators().with_header("Cache-Control: max-age=600"));
+        update(&node, &one);
+        assert!(node.get(&two.url(&pool("hello"))).body == body, "day {day}");
+    }
+}
+
+/// Returns the path of the only file that matches `name` under `dir`.
+fn path_below(dir: &std::path::Path, name: &str) -> String {
+    let mut find = std::process::Command::new("find");
+    let found = find.arg(dir).args(["-name", name, "-printf", "/%P"]).output().unwrap();
+    String::from_utf8(found.stdout).unwrap()
+}

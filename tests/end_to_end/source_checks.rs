@@ -1,0 +1,341 @@
+//! Source checks that the compiler does not make: module layering, names in the documents, and forbidden words.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use imirror::server::setup;
+use imirror_tests::node::program;
+
+/// The problems found, one per line.
+#[derive(Default)]
+struct Findings(Vec<String>);
+
+impl Findings {
+    fn add(&mut self, right: bool, wrong: impl FnOnce() -> String) {
+        if !right {
+            self.0.push(wrong());
+        }
+    }
+
+    fn assert_empty(self) {
+        assert!(self.0.is_empty(), "\n{}", self.0.join("\n"));
+    }
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+fn read(name: &str) -> String {
+    std::fs::read_to_string(root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
+}
+
+/// Returns the text of the matching files under `dir`, keyed by their path from the repository root.
+fn files(dir: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, String> {
+    let mut found = BTreeMap::new();
+    let mut dirs = vec![root().join(dir)];
+    while let Some(dir) = dirs.pop() {
+        for file in std::fs::read_dir(dir).unwrap() {
+            let path = file.unwrap().path();
+            let name = path.file_name().unwrap().to_str().unwrap();
+            if name == "target" || name == ".git" {
+                continue;
+            }
+            if path.is_dir() {
+                dirs.push(path);
+            } else if is_wanted(&path) {
+                // Treat binary files as empty.
+                let text = std::fs::read_to_string(&path).unwrap_or_default();
+                found.insert(path.strip_prefix(root()).unwrap().to_owned(), text);
+            }
+        }
+    }
+    assert!(!found.is_empty(), "nothing in {dir}");
+    found
+}
+
+fn rust(dir: &str) -> BTreeMap<PathBuf, String> {
+    files(dir, |path| path.extension().is_some_and(|extension| extension == "rs"))
+}
+
+/// Returns the numbered lines of a file, excluding comments and tests.
+fn code<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
+    let only_tests =
+        path.file_name().unwrap() == "tests.rs" || path.components().any(|part| part.as_os_str() == "tests");
+    // Test code is at the end of a file. It can include fixtures that other modules use.
+    let are_tests = |rest: &str| rest.lines().next().is_some_and(|line| line.ends_with("mod tests {"));
+    let mark = "#[cfg(test)]\n";
+    let end =
+        text.match_indices(mark).find(|(at, _)| are_tests(&text[at + mark.len()..])).map_or(text.len(), |(at, _)| at);
+    let code = if only_tests { "" } else { &text[..end] };
+    let numbered = code.lines().enumerate().map(|(i, line)| (i + 1, line));
+    numbered.filter(|(_, line)| !line.trim_start().starts_with("//"))
+}
+
+/// Returns the spans of `text` that are enclosed in backticks.
+fn backticked(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+fn is_name(word: &str) -> bool {
+    !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
+}
+
+/// Returns whether `text` contains `word` as a whole word.
+fn has_word(text: &str, word: &str) -> bool {
+    let is_part = |c: char| c.is_alphanumeric() || c == '_';
+    text.match_indices(word)
+        .any(|(at, _)| !text[..at].ends_with(is_part) && !text[at + word.len()..].starts_with(is_part))
+}
+
+#[test]
+fn a_module_imports_only_modules_to_its_left() {
+    let architecture = read("ARCHITECTURE.md");
+    let line = architecture.lines().find(|line| line.trim().starts_with("os < ")).expect("the list of layers");
+    let layers: Vec<&str> = line.trim().split(" < ").collect();
+    let library = read("node/src/lib.rs");
+    let modules: Vec<&str> =
+        library.lines().filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';')).chain(["main"]).collect();
+    assert_eq!(layers, modules, "ARCHITECTURE.md and lib.rs name the same modules in the same order");
+    let place = |name: &str| layers.iter().position(|layer| *layer == name);
+    let mut findings = Findings::default();
+    for (path, text) in rust("node/src") {
+        let layer = path.iter().nth(2).unwrap().to_str().unwrap().trim_end_matches(".rs");
+        let Some(own) = place(layer) else { continue };
+        // The layering rule also applies to tests.
+        for (i, line) in text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")) {
+            for rest in line.split("crate::").skip(1) {
+                let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
+                let right = place(imported).is_some_and(|imported| imported <= own);
+                findings.add(right, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
+            }
+        }
+    }
+    findings.assert_empty();
+}
+
+#[test]
+fn every_file_is_part_of_the_program() {
+    let mut findings = Findings::default();
+    for (dir, roots) in [
+        ("node/src", &["lib.rs", "main.rs"][..]),
+        ("protocol/src", &["lib.rs"]),
+        ("simulations/src", &["lib.rs", "main.rs"]),
+        ("tests/src", &["lib.rs"]),
+        ("tests/end_to_end", &["main.rs"]),
+    ] {
+        let files = rust(dir);
+        for path in files.keys() {
+            let inside = path.strip_prefix(dir).unwrap();
+            if roots.iter().any(|root| inside == Path::new(root)) {
+                continue;
+            }
+            // `a/b.rs` and `a/b/mod.rs` are declared in `a.rs` or `a/mod.rs`. Top-level modules are declared in a crate
+            // root.
+            let module = if inside.ends_with("mod.rs") { inside.parent().unwrap() } else { inside };
+            let (above, name) = (module.parent().unwrap(), module.file_stem().unwrap().to_str().unwrap());
+            let declared_by: Vec<PathBuf> = match above.as_os_str().is_empty() {
+                true => roots.iter().map(|root| Path::new(dir).join(root)).collect(),
+                false => {
+                    vec![Path::new(dir).join(above.with_extension("rs")), Path::new(dir).join(above).join("mod.rs")]
+                }
+            };
+            let declares = |text: &String| text.lines().any(|line| line.trim().ends_with(&format!("mod {name};")));
+            let declared = declared_by.iter().filter_map(|path| files.get(path)).any(declares);
+            findings.add(declared, || format!("{}: no module declares it", path.display()));
+        }
+    }
+    findings.assert_empty();
+}
+
+#[test]
+fn items_named_in_the_architecture_document_exist() {
+    let text = read("ARCHITECTURE.md");
+    let mut files = rust("node/src");
+    files.extend(rust("protocol/src"));
+    let source = Path::new("node/src");
+    let mut findings = Findings::default();
+    for name in backticked(&text) {
+        let name = name.trim();
+        if name.ends_with(".rs") {
+            // A file can be named with or without its directory.
+            let there = files.keys().any(|path| path.ends_with(name));
+            findings.add(there, || format!("there is no file `{name}`"));
+        } else if name.ends_with('/') && is_name(name.trim_end_matches('/')) {
+            let there = root().join(source).join(name).is_dir() || root().join(name).is_dir();
+            findings.add(there, || format!("there is no folder `{name}`"));
+        } else if name.contains("::") {
+            // The path consists of modules, optionally followed by an item in the last module.
+            let segments: Vec<&str> = name.split("::").collect();
+            let modules: PathBuf =
+                segments.iter().take_while(|segment| is_name(segment)).take(segments.len() - 1).collect();
+            let candidates = [modules.with_extension("rs"), modules.join("mod.rs")].map(|path| source.join(path));
+            let module = candidates.iter().find_map(|path| files.get(path));
+            let item = segments.get(modules.iter().count()).copied().unwrap_or_default();
+            // A re-exported item counts too, so it is enough that the module mentions the name.
+            let there = module.is_some_and(|text| item.is_empty() || has_word(text, item));
+            findings.add(there, || format!("there is no `{name}`"));
+        }
+    }
+    let tests = text.split("## Tests").nth(1).expect("a section on tests");
+    let main = read("tests/end_to_end/main.rs");
+    for name in backticked(tests).filter(|name| is_name(name)) {
+        findings.add(has_word(&main, name), || format!("tests/end_to_end has no module `{name}`"));
+    }
+    findings.assert_empty();
+}
+
+#[test]
+fn the_text_names_no_registry_and_no_machine() {
+    // The names are split so that this file does not match itself. Container registries are allowed, because client
+    // settings name them.
+    let registries = [
+        ("crates", ".io"),
+        ("pypi", ".org"),
+        ("npmjs", ".com"),
+        ("deb.debian", ".org"),
+        ("archive.ubuntu", ".com"),
+        ("fedoraproject", ".org"),
+        ("archlinux", ".org"),
+        ("alpinelinux", ".org"),
+    ];
+    let dirs = [("/ro", "ot/"), ("/wo", "rk/"), ("/ho", "me/")];
+    let words: Vec<String> = registries.iter().chain(&dirs).map(|(a, b)| [*a, *b].concat()).collect();
+    let mut findings = Findings::default();
+    for (path, text) in files(".", |path| path.file_name().unwrap() != "Cargo.lock") {
+        for (i, line) in text.lines().enumerate() {
+            for word in words.iter().filter(|word| line.contains(*word)) {
+                findings.add(false, || format!("{}:{}: {word}", path.display(), i + 1));
+            }
+        }
+    }
+    findings.assert_empty();
+}
+
+/// A rule number means nothing to a reader who has only this repository, so a comment must state the reason.
+#[test]
+fn comments_contain_no_rule_numbers() {
+    let is_number = |word: &str| {
+        let digits = word.strip_prefix('R').unwrap_or_default().trim_end_matches(|c: char| c.is_ascii_lowercase());
+        !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())
+    };
+    let mut findings = Findings::default();
+    for (path, text) in ["node", "protocol/src", "simulations", "tests"].into_iter().flat_map(rust) {
+        for (i, line) in text.lines().enumerate() {
+            let Some((_, comment)) = line.split_once("//") else { continue };
+            let found = comment.split(|c: char| !c.is_alphanumeric()).find(|word| is_number(word) || *word == "FAULTS");
+            findings.add(found.is_none(), || format!("{}:{}: {}", path.display(), i + 1, found.unwrap_or_default()));
+        }
+    }
+    findings.assert_empty();
+}
+
+#[test]
+fn production_code_has_no_explicit_panics() {
+    let mut findings = Findings::default();
+    for (path, text) in rust("node/src") {
+        for (i, line) in code(&path, &text) {
+            for word in [
+                ".unwrap()",
+                ".expect(",
+                "panic!(",
+                "unreachable!(",
+                "todo!(",
+                "unimplemented!(",
+                "clippy::unwrap_used",
+            ] {
+                findings.add(!line.contains(word), || format!("{}:{i}: {word}", path.display()));
+            }
+        }
+    }
+    findings.assert_empty();
+}
+
+/// Returns the operator documentation, keyed by path from the repository root.
+fn documents() -> BTreeMap<PathBuf, String> {
+    let mut documents = files("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
+    documents.extend(files("deploy", |path| path.file_name().is_some_and(|name| name == "README.md")));
+    documents.insert("README.md".into(), read("README.md"));
+    documents
+}
+
+/// Returns the fenced code blocks in `text` whose language is `kind`.
+fn blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
+    text.split(&format!("```{kind}\n")).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
+}
+
+#[test]
+fn documented_commands_and_examples_are_valid() {
+    let mut findings = Findings::default();
+    let (mut commands, mut examples) = (0, 0);
+    let dir = tempfile::tempdir().unwrap();
+    for (path, text) in documents() {
+        let path = path.display();
+        let lines = text.lines().filter_map(|line| line.strip_prefix("    "));
+        let lines = lines.chain(blocks(&text, "sh").into_iter().flat_map(str::lines));
+        for command in lines.chain(backticked(&text)).filter_map(|text| text.trim().strip_prefix("imirror ")) {
+            commands += 1;
+            let subcommand = command.split_whitespace().next().unwrap();
+            let help = Command::new(program()).args([subcommand, "--help"]).output().unwrap();
+            findings.add(help.status.success(), || format!("{path}: there is no `imirror {subcommand}`"));
+            let mut help = String::from_utf8(help.stdout).unwrap();
+            // The flags can belong to a nested subcommand.
+            if let Some(below) = command.split_whitespace().nth(1).filter(|word| is_name(word)) {
+                let more = Command::new(program()).args([subcommand, below, "--help"]).output().unwrap();
+                help.push_str(&String::from_utf8(more.stdout).unwrap());
+            }
+            let words = command.split(|c: char| c.is_whitespace() || "():|".contains(c));
+            for flag in words.filter(|word| word.starts_with("--")) {
+                findings.add(has_word(&help, flag), || format!("{path}: `imirror {subcommand}` has no {flag}"));
+            }
+        }
+        for example in blocks(&text, "toml") {
+            examples += 1;
+            let file = dir.path().join("imirror.toml");
+            std::fs::write(&file, example).unwrap();
+            let check = Command::new(program()).args(["config", "check", "--config"]).arg(&file).output().unwrap();
+            findings.add(check.status.success(), || {
+                format!("{path}: its configuration is wrong: {}", String::from_utf8_lossy(&check.stderr))
+            });
+        }
+        let beside = root().join(path.to_string()).parent().unwrap().to_owned();
+        for link in text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap()) {
+            let (file, section) = link.split_once('#').unwrap_or((link, ""));
+            findings.add(link.contains("://") || beside.join(file).exists(), || format!("{path}: it links to {link}"));
+            if !section.is_empty() {
+                let target =
+                    if file.is_empty() { text.clone() } else { std::fs::read_to_string(beside.join(file)).unwrap() };
+                let kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
+                let anchor = |line: &str| {
+                    let heading: String = line.trim_start_matches('#').trim().chars().filter(kept).collect();
+                    heading.to_lowercase().replace(' ', "-")
+                };
+                let there = target.lines().any(|line| line.starts_with('#') && anchor(line) == section);
+                findings.add(there, || format!("{path}: no section for {link}"));
+            }
+        }
+    }
+    // The documented settings for each family must match the binary's output.
+    let clients = read("docs/clients.md");
+    let rows = clients.lines().skip_while(|line| !line.starts_with("| family")).skip(2);
+    let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
+    for row in &rows {
+        let family = row.split('|').nth(1).unwrap().trim();
+        let output = Command::new(program()).args(["client-config", family, "--node", "NODE:3142"]).output().unwrap();
+        let output = String::from_utf8(output.stdout).unwrap();
+        for line in backticked(row) {
+            findings.add(output.contains(line), || {
+                format!("docs/clients.md: `client-config {family}` does not say {line}")
+            });
+        }
+    }
+    assert_eq!(rows.len(), 5, "families");
+    // The checksum differs between builds, so the document shows the command with a placeholder.
+    let checked = setup::checked_command("NODE:3142").replace(&setup::sha256(), "SHA256");
+    findings.add(read("docs/security.md").contains(&checked), || {
+        format!("docs/security.md does not have the line {checked}")
+    });
+    assert!(commands >= 20 && examples >= 2, "{commands} commands and {examples} examples");
+    findings.assert_empty();
+}
