@@ -19,7 +19,7 @@ impl Fetcher {
     pub async fn apply_purge(&self, order: &PurgeOrder) -> u64 {
         let forgotten = self.purge_locally(&order.target, order.age, order.cause).await;
         forgotten.unwrap_or_else(|fault| {
-            tracing::error!(%fault, "a purge requested by another node failed");
+            tracing::error!(%fault, "a purge requested by another node could not be completed");
             0
         })
     }

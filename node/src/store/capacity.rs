@@ -146,7 +146,7 @@ impl Store {
         let before = std::mem::replace(&mut *self.degraded(), reason.clone());
         match (before, reason) {
             (None, Some(reason)) => tracing::error!(
-                "new files are served without being cached: {reason}. Free disk space or repair {}",
+                "nothing new is stored, and new files are served without being cached: {reason}. Free disk space or repair {}",
                 self.0.files.root().display()
             ),
             (Some(_), None) => tracing::info!("new files are being cached again"),

@@ -86,7 +86,7 @@ pub(super) async fn exchange(
             Cause::Truncated { host, .. } if connection.received.bytes() == received_before => {
                 Fault::new(Cause::Truncated {
                     host,
-                    detail: "the proxy closed the connection without a response".into(),
+                    detail: "the server closed the connection without a response".into(),
                 })
             }
             _ => fault,
