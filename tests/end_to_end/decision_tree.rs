@@ -352,7 +352,7 @@ fn servers_with_different_etags_each_send_a_file_once() {
         put(path, tag, large.clone());
         let since = format!("If-Modified-Since: {}", large.modified.as_ref().unwrap());
         let status = node.get_with(&origin.url(path), &[&since]).status;
-        node.wait_for(|| node.status()["downloads"].as_array().is_none_or(Vec::is_empty));
+        node.wait_for(|| node.status()["flights"].as_array().unwrap().is_empty());
         status
     };
     assert_eq!(["1", "2"].map(ask), [304; 2]);
