@@ -154,6 +154,8 @@ pub struct Download {
     pub(super) had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     pub(super) trickles: AtomicBool,
+    /// Whether any bytes have been requested from another upstream URL than the first.
+    pub(super) has_changed_source: AtomicBool,
     pub(super) side: Mutex<SideRequests>,
     source: Mutex<Arc<str>>,
 }
@@ -235,6 +237,7 @@ impl Download {
             readers: AtomicUsize::new(0),
             had_readers: AtomicBool::new(false),
             trickles: AtomicBool::new(false),
+            has_changed_source: AtomicBool::new(false),
             side: Mutex::default(),
             source: Mutex::new(source.via().into()),
             growing,
@@ -285,6 +288,7 @@ impl Download {
         query: &RangeRequest,
         same_source: bool,
     ) -> Result<(UpstreamResponse, BodyPosition), Fault> {
+        self.has_changed_source.fetch_or(self.options.sources.first() != Some(url), Ordering::Relaxed);
         let mut headers = self.options.headers.clone();
         headers.extend(query.headers.clone());
         let request = Request::new(Method::GET, url.clone(), headers);

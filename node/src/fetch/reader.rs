@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::own_sources::{UNRELATED_SOURCE_TIMEOUT, own_sources_after};
 use super::relay::Relay;
-use super::{Download, Source};
+use super::{Download, HELD_BACK_BYTES, Source};
 use crate::content::Url;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::mapping::Mapping;
@@ -109,6 +109,11 @@ impl Reader {
             arrived = arrived(download, range.clone(), is_to_be_touched) => match arrived {
                 Ok(bytes) => return Ok(bytes),
                 Err(fault) if self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) => {
+                    // Wrong bytes from a mirror that the client did not name must not reach it.
+                    if download.has_changed_source.load(Ordering::Relaxed) {
+                        let relay = Box::pin(relay_unchecked(download, range.start, fault)).await?;
+                        return self.relay.insert(Box::new(relay)).next(range).await;
+                    }
                     let rest = range.start..download.growing.present_until(range.start).min(range.end);
                     return if rest.is_empty() { Ok(None) } else { read(download, rest, is_to_be_touched).await.map(Some) };
                 }
@@ -202,4 +207,16 @@ async fn relay_after_stall(download: &Arc<Download>, own: Option<&OwnSources>, f
         }
     }
     std::future::pending().await
+}
+
+/// Returns a relay from the download's first source that does not check the digest. Returns `fault` if the reader may
+/// already have received bytes of the download.
+async fn relay_unchecked(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Relay, Fault> {
+    if from > 0 && download.growing.total().is_none_or(|total| total > HELD_BACK_BYTES) {
+        return Err(fault);
+    }
+    let first = download.options.sources.get(..1).unwrap_or_default();
+    let mut relay = Relay::from_own(download, first, from, fault).await?;
+    relay.skip_digest_check();
+    Ok(relay)
 }
