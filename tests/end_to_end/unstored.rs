@@ -130,3 +130,17 @@ fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
     let damaged = full.get(&origin.url(&pool("damaged")));
     assert!(!damaged.complete && damaged.body.len() < 3_000_000, "{}", damaged.body.len());
 }
+
+#[test]
+fn full_disk_drops_old_checksums_when_the_stored_metadata_is_gone() {
+    let origin = Origin::start();
+    let (_peer, full) = site_with_small_disk(&origin);
+    publish(&origin, 1, &[("hello", &content(1, 1000))]);
+    update(&full, &origin);
+    assert!(full.command(&["purge", &origin.url(RELEASE)]).output().unwrap().status.success());
+    fill_disk(&full);
+    publish(&origin, 2, &[("hello", &content(1, 1000)), ("other", &content(2, 1000))]);
+    for path in [RELEASE, LIST] {
+        assert_body(&full.get(&origin.url(path)), &origin.page(path).body);
+    }
+}

@@ -377,12 +377,10 @@ impl Proxy {
             FetchOutcome::Unshared(response, _) => {
                 // The response can be used only if it has the whole content and this client did not request a range.
                 let response = response.lock().take().filter(|response| response.status != StatusCode::PARTIAL_CONTENT);
-                let reply = match response.filter(|_| !request.headers.contains_key(RANGE)) {
-                    Some(response) => self.unstored_reply(request, expected, *response),
-                    None => self.pass_through_unshared(request, expected).await?,
-                };
-                self.record_served_metadata(request, reply.status, ServedMetadata::Passed);
-                Ok(reply)
+                match response.filter(|_| !request.headers.contains_key(RANGE)) {
+                    Some(response) => Ok(self.unstored_reply(request, expected, *response)),
+                    None => self.pass_through_unshared(request, expected).await,
+}
             }
             FetchOutcome::NextRoot(_) => {
                 Err(Fault::internal("top-level metadata cannot be fetched separately from the files that it lists"))

@@ -15,6 +15,7 @@ use crate::fault::Fault;
 use crate::fetch::SmallResponse;
 use crate::rules::hops::append_via;
 use crate::rules::packages::is_web_page;
+use crate::snapshots::ServedMetadata;
 use crate::telemetry::Outcome;
 use crate::upstream::{Request, RequestBody, Timeouts, UpstreamResponse};
 
@@ -70,6 +71,7 @@ impl Proxy {
         wanted: &ExpectedContent,
         response: UpstreamResponse,
     ) -> ProxyResponse {
+        self.record_served_metadata(request, response.status, ServedMetadata::Passed);
         let is_content = request.method == Method::GET
             && response.status == StatusCode::OK
             && !response.headers.contains_key(CONTENT_ENCODING)

@@ -255,17 +255,23 @@ impl Snapshots {
                     }
                 });
             }
-            ServedMetadata::Growing(download) => {
+            ServedMetadata::Growing(download) if !download.was_refused_by_store() => {
                 note(None);
                 // The content ID will be known before the client has received the last byte.
                 let (snapshots, download, root) = (self.clone(), download.clone(), url.clone());
                 tasks::spawn("handed", async move {
                     if let Some(entry) = download.stored().await {
                         snapshots.state.client_roots.record(client, &root, Some(entry.object.0));
+                    } else if download.was_refused_by_store() {
+                        snapshots.handles().options.generations.forget(&root);
                     }
                 });
             }
-            ServedMetadata::Passed => note(None),
+            // The node cannot read metadata that it does not store, so the checksums that it knows may be outdated.
+            ServedMetadata::Growing(_) | ServedMetadata::Passed => {
+                note(None);
+                self.handles().options.generations.forget(url);
+            }
         }
     }
 }
