@@ -48,6 +48,16 @@ const TRAILER: usize = 8 + 8 + 32;
 /// Size of the read and write buffers, in bytes.
 const BUFFER: usize = 256 * 1024;
 
+/// Bytes of a catalogue that one in-memory checksum covers. Checking a block takes about a microsecond.
+const BLOCK: usize = 1024;
+
+type BlockChecksum = [u8; 4];
+
+fn block_checksum(block: &[u8]) -> BlockChecksum {
+    let [a, b, c, d, ..] = *blake3::hash(block).as_bytes();
+    [a, b, c, d]
+}
+
 /// A parsed package index, stored on disk and mapped into memory.
 #[derive(Debug)]
 pub struct Catalogue {
@@ -58,6 +68,8 @@ pub struct Catalogue {
     count: usize,
     arches: BTreeMap<String, u32>,
     above: BTreeSet<String>,
+    /// A short checksum of each block, taken on opening. It detects damage that occurs while the file is in use.
+    blocks: Vec<BlockChecksum>,
     is_damaged: AtomicBool,
 }
 
@@ -136,7 +148,8 @@ impl Catalogue {
         let arches = count.checked_mul(ENTRY).and_then(|len| index.checked_add(len)).ok_or_else(torn)?;
         let (arches, above) = postcard::take_from_bytes(mapping.read(arches..trailer)?).map_err(|_| torn())?;
         let above = postcard::from_bytes(above).unwrap_or_default();
-        Ok(Self { family, metadata, mapping, index, count, arches, above, is_damaged: AtomicBool::new(false) })
+        let blocks = mapping.read(0..index)?.chunks(BLOCK).map(block_checksum).collect();
+        Ok(Self { family, metadata, mapping, index, count, arches, above, blocks, is_damaged: AtomicBool::new(false) })
     }
 
     /// Returns whether a read has failed since the catalogue was opened. A damaged catalogue must be rebuilt.
@@ -230,9 +243,29 @@ impl Catalogue {
     }
 
     fn raw(&self, offset: usize) -> Option<Record<'_>> {
+        postcard::from_bytes(self.part(self.record_range(offset)?)?).ok()
+    }
+
+    /// Returns the position of the record at `offset`, without its length prefix.
+    fn record_range(&self, offset: usize) -> Option<Range<usize>> {
         let from = offset.checked_add(4)?;
         let length = u32::from_le_bytes(self.part(offset..from)?.try_into().ok()?);
-        postcard::from_bytes(self.part(from..from.checked_add(usize::try_from(length).ok()?)?)?).ok()
+        Some(from..from.checked_add(usize::try_from(length).ok()?)?)
+    }
+
+    /// Returns whether the record at `offset` is unchanged since opening, and otherwise marks the catalogue as damaged.
+    /// A flipped bit in a digest would make the node reject the correct package.
+    fn is_intact(&self, offset: usize) -> bool {
+        let matches = |block: usize| {
+            let bytes = self.part(block * BLOCK..self.index.min((block + 1) * BLOCK));
+            bytes.is_some_and(|bytes| self.blocks.get(block) == Some(&block_checksum(bytes)))
+        };
+        let range = self.record_range(offset).filter(|range| range.end <= self.index);
+        let is_intact = range.is_some_and(|range| (offset / BLOCK..range.end.div_ceil(BLOCK)).all(matches));
+        if !is_intact {
+            self.is_damaged.store(true, Ordering::Relaxed);
+        }
+        is_intact
     }
 
     /// Reads a range of the file. The checksum was verified on opening, so a failure indicates a disk error and marks
@@ -243,7 +276,7 @@ impl Catalogue {
     }
 
     fn record(&self, offset: usize) -> Option<Package> {
-        let record = self.raw(offset)?;
+        let record = self.raw(offset).filter(|_| self.is_intact(offset))?;
         Some(Package {
             path: record.path.to_owned(),
             name: record.name.to_owned(),
@@ -430,6 +463,19 @@ mod tests {
         let missing: Vec<&str> = resolution.missing.iter().map(|missing| &*missing.what).collect();
         assert_eq!(missing, ["dpkg"]);
         assert_eq!((one.family(), stock.find(5).is_none()), (Family::Deb, true));
+    }
+
+    #[test]
+    fn flipped_bit_in_a_digest_marks_catalogue_damaged() {
+        use std::os::unix::fs::FileExt;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("list");
+        Catalogue::write(Family::Deb, packages(2).as_bytes(), &path).unwrap();
+        let catalogue = Catalogue::open(&path).unwrap();
+        let digest = std::fs::read(&path).unwrap().windows(31).position(|bytes| bytes == [0; 31]).unwrap();
+        File::options().write(true).open(&path).unwrap().write_all_at(&[1], digest as u64 + 9).unwrap();
+        assert_eq!(catalogue.by_path("pool/p/p0_0-1_amd64.deb"), None);
+        assert!(catalogue.is_damaged());
     }
 
     #[test]
