@@ -380,7 +380,7 @@ impl Proxy {
                 match response.filter(|_| !request.headers.contains_key(RANGE)) {
                     Some(response) => Ok(self.unstored_reply(request, expected, *response)),
                     None => self.pass_through_unshared(request, expected).await,
-}
+                }
             }
             FetchOutcome::NextRoot(_) => {
                 Err(Fault::internal("top-level metadata cannot be fetched separately from the files that it lists"))

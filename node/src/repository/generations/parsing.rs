@@ -44,13 +44,18 @@ enum MetadataKind {
     List(Arc<str>, Family),
 }
 
-/// Maps each repository's base URL to the numbers of top-level metadata files and package indexes being parsed.
+/// The metadata that is being parsed.
 #[derive(Debug, Default)]
-pub(super) struct ActiveParses(BTreeMap<String, (usize, usize)>);
+pub(super) struct ActiveParses {
+    /// The numbers of top-level metadata files and package indexes, by the base URL of their repository.
+    by_base: BTreeMap<String, (usize, usize)>,
+    /// The names of the package indexes. Another mirror's metadata may list the same index.
+    indexes: Vec<Arc<str>>,
+}
 
 impl ActiveParses {
     fn count(&mut self, base: &str, what: &MetadataKind) -> &mut usize {
-        let (roots, lists) = self.0.entry(base.to_owned()).or_default();
+        let (roots, lists) = self.by_base.entry(base.to_owned()).or_default();
         match what {
             MetadataKind::Root(..) => roots,
             MetadataKind::List(..) => lists,
@@ -87,7 +92,11 @@ impl Generations {
                 (base, MetadataKind::List(name, family))
             }
         };
-        *self.in_progress.write().count(&base, &what) += 1;
+        let mut in_progress = self.in_progress.write();
+        *in_progress.count(&base, &what) += 1;
+        if let MetadataKind::List(name, _) = &what {
+            in_progress.indexes.push(name.clone());
+        }
         Some(ParseJob { generations: self.clone(), base, kind: what })
     }
 
@@ -130,7 +139,7 @@ impl Generations {
         let is_lost = {
             let (state, place) = (self.state(), root::locate(root)?);
             let known = state.root(root).and_then(|root| root.generations.first());
-            !self.in_progress.read().0.contains_key(&place.base)
+            !self.in_progress.read().by_base.contains_key(&place.base)
                 && !state.is_unreadable(&object)
                 && known.is_none_or(|known| known.object == object && !known.is_complete())
         };
@@ -149,11 +158,17 @@ impl Generations {
     /// Top-level metadata and its signature never wait, because no other file lists them.
     pub(super) fn timeout(&self, url: &Url) -> Option<Duration> {
         let (state, in_progress) = (self.state(), self.in_progress.read());
-        if in_progress.0.is_empty() || root::locate(url).is_some() || Signature::root_of(url).is_some() {
+        if in_progress.by_base.is_empty() || root::locate(url).is_some() || Signature::root_of(url).is_some() {
             return None;
         }
-        let of_url = prefixes(url).filter_map(|place| in_progress.0.get(state.base_at(place)));
-        of_url.map(|(roots, _)| if *roots > 0 { ROOT_TIMEOUT } else { TIMEOUT }).max()
+        let of_url = prefixes(url).filter_map(|place| in_progress.by_base.get(state.base_at(place)));
+        of_url.map(|(roots, _)| if *roots > 0 { ROOT_TIMEOUT } else { TIMEOUT }).max().or_else(|| {
+            let roots = state.bases_of(url).flat_map(|(_, roots)| roots.values());
+            let mut current = roots.filter_map(|root| root.generations.first());
+            let is_parsed =
+                |generation: &Generation| in_progress.indexes.iter().any(|name| generation.lists.contains(name));
+            current.any(is_parsed).then_some(TIMEOUT)
+        })
     }
 
     /// Adds a version of top-level metadata and attaches any of its catalogues that are already on disk. Returns all
@@ -313,8 +328,13 @@ impl Drop for ParseJob {
     fn drop(&mut self) {
         let mut in_progress = self.generations.in_progress.write();
         *in_progress.count(&self.base, &self.kind) -= 1;
-        if in_progress.0.get(&self.base) == Some(&(0, 0)) {
-            in_progress.0.remove(&self.base);
+        if in_progress.by_base.get(&self.base) == Some(&(0, 0)) {
+            in_progress.by_base.remove(&self.base);
+        }
+        if let MetadataKind::List(name, _) = &self.kind
+            && let Some(position) = in_progress.indexes.iter().position(|other| other == name)
+        {
+            in_progress.indexes.swap_remove(position);
         }
         drop(in_progress);
         self.generations.read.send_replace(());
