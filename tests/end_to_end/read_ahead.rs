@@ -10,8 +10,8 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use crate::site::site;
 
-/// The current request and the initial window of four.
-const AT_FIRST: usize = 5;
+/// The current request and the initial window of nine.
+const AT_FIRST: usize = 10;
 
 fn pair() -> (Origin, Node) {
     let origin = Origin::start();

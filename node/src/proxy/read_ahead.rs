@@ -19,8 +19,8 @@ use crate::fetch::Download;
 /// one host, so that read-ahead leaves connections for requests that clients are waiting for.
 const SLOTS: usize = 18;
 
-/// The size of a new window.
-const WINDOW_INITIAL: usize = 4;
+/// The size of a new window. With the current request, this matches the ten requests that apt has in flight by itself.
+const WINDOW_INITIAL: usize = 9;
 
 /// The size of the window on a full link: the current file and the next one.
 const WINDOW_ON_FULL_LINK: usize = 2;
