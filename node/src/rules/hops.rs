@@ -148,8 +148,8 @@ mod tests {
     fn loop_is_detected_by_via_or_cdn_loop() {
         let long = vec!["1.1 a"; 33].join(", ");
         for (lines, reason) in [
-            (&[("via", "1.1 squid (squid/5.7), 1.1 lab1 (imirror)")][..], "this node, lab1,"),
-            (&[("via", "1.1 a"), ("via", "1.0 lab1 (imirror),1.1 b")], "this node, lab1,"),
+            (&[("via", "1.1 squid (squid/5.7), 1.1 lab1 (imirror)")][..], "this node, lab1"),
+            (&[("via", "1.1 a"), ("via", "1.0 lab1 (imirror),1.1 b")], "this node, lab1"),
             (&[("via", "1.1 lab2 (imirror), 1.1 squid")], "from lab2, a node of this site"),
             (&[("via", &long)], "32 proxies"),
             (&[("cdn-loop", "imirror-b1946ac92492d234")], "a node of this site"),

@@ -41,7 +41,7 @@ fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<
         let read = (&mut *content).take(LINE_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
         if read == LINE_MAX {
-            return Err(invalid_data(format!("line {number} is not terminated")));
+            return Err(invalid_data(format!("line {number} is too long")));
         }
         // Decode lossily, because descriptions can be in any encoding.
         let text = String::from_utf8_lossy(line.trim_ascii_end());

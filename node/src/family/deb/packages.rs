@@ -136,7 +136,7 @@ pub(super) fn paragraphs(
         let read = input.by_ref().take(FIELD_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
         if read == FIELD_MAX {
-            return Err(invalid_data(format!("line {number} is not terminated")));
+            return Err(invalid_data(format!("line {number} is too long")));
         }
         let text = line.trim_ascii_end();
         if text.is_empty() && is_inside {
@@ -159,7 +159,7 @@ pub(super) fn paragraphs(
                     )));
                 };
                 if value.len() + rest.len() >= FIELD_MAX {
-                    return Err(invalid_data(format!("the field at line {number} is not terminated")));
+                    return Err(invalid_data(format!("the field at line {number} is too long")));
                 }
                 value.push('\n');
                 value.push_str(
