@@ -20,10 +20,12 @@ fn line(trial: &PackageFixture) -> String {
 }
 
 /// Returns the machine's users and every file that an installation can touch. Changes that other processes make under
-/// `/var` are visible on the machine too.
+/// `/var` are visible on the machine too. systemd leaves `/tmp/namespace-dev-*` behind if a service is stopped while
+/// its sandbox is being set up.
 fn files(machine: &Machine) -> BTreeSet<String> {
     let found = machine.shell(
-        "find /etc /tmp /usr -xdev ! -path '/tmp/systemd-private-*' ! -path '/etc/*-' ! -path '/etc/netns*'
+        "find /etc /tmp /usr -xdev ! -path '/tmp/systemd-private-*' ! -path '/tmp/namespace-dev-*' \\
+              ! -path '/etc/*-' ! -path '/etc/netns*'
          find /var -xdev -name '*imirror*'
          cat /etc/passwd /etc/group",
     );
