@@ -38,7 +38,7 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     let mut node = Node::start(&allow, &more);
     assert_eq!(mirrors(&node), [gone.as_str(), two.as_str()]);
     let screen = node.command(&["status"]).output().unwrap();
-    let line = format!("2 mirrors that {} names", lists.url(LIST));
+    let line = format!("2 mirrors listed by {}", lists.url(LIST));
     assert!(String::from_utf8_lossy(&screen.stdout).contains(&line), "{screen:?}");
 
     // The first mirror is down.
