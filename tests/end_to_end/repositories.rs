@@ -120,7 +120,7 @@ fn purge_of_one_url_removes_the_object_under_all_urls() {
         let looked_up = node.command(&["lookup", url]).output().unwrap();
         assert!(String::from_utf8_lossy(&looked_up.stdout).contains("serve it from the cache"), "{looked_up:?}");
         let purged = node.command(&["purge", url]).output().unwrap();
-        assert!(purged.stdout.starts_with(b"1 "), "{url}: {purged:?}");
+        assert!(purged.stdout.starts_with(b"Purged 1 file "), "{url}: {purged:?}");
     }
     let own = node.command(&["purge", &format!("{by_node}/-/health")]).output().unwrap();
     assert!(!own.status.success(), "{own:?}");
