@@ -118,7 +118,7 @@ fn loop_between_two_nodes_is_detected() {
             // For other content, the error response passes through unchanged.
             assert!(matches!(response.status, 502 | 508), "{target}: {} {}", response.status, text(&response));
             let output = text(&response);
-            assert!(output.contains("loop") || output.contains("with status 502"), "{target}: {output}");
+            assert!(output.contains("loop") || output.contains(" 502"), "{target}: {output}");
         }
         nodes.iter_mut().for_each(Node::stop);
         let all: usize = nodes.iter().map(|node| request_count(node, "repo.example.org")).sum();

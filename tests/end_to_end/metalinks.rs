@@ -61,7 +61,7 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
 
     node.wait_for_objects(2);
     let purged = node.command(&["purge", "--repo", &three]).output().unwrap();
-    assert!(purged.status.success() && purged.stdout.starts_with(b"2 "), "{purged:?}");
+    assert!(purged.status.success() && purged.stdout.starts_with(b"Purged 2 files "), "{purged:?}");
     assert!(get(&node, "/lab/a.rpm").body == body);
     assert_eq!(third.sent("a.rpm"), body.len());
 

@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn window_stays_small_after_refusals() {
         assert_eq!(size_after(&[(QUICK, 100), (Feedback::Refused, 1), (QUICK, 100)]), SLOTS / 2);
-        assert_eq!(size_after(&[(Feedback::Refused, 3), (QUICK, 100), (SLOW, 1)]), 0);
+        assert_eq!(size_after(&[(Feedback::Refused, 4), (QUICK, 100), (SLOW, 1)]), 0);
     }
 
     #[tokio::test]
