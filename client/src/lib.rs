@@ -1,0 +1,1 @@
+//! The client program, `imirror client`, and the scripts that set up package managers.

@@ -1,0 +1,1 @@
+//! The rules that nodes and clients share. This crate does no I/O.
