@@ -185,7 +185,7 @@ fn dnf_works_when_the_imirror_program_is_missing() {
 #[test]
 fn private_url_is_never_sent_to_a_node() {
     let site = Site::new(System::Stable);
-    let table = include_str!("../../node/src/server/setup/private_urls.txt");
+    let table = include_str!("../fixtures/private_urls.txt");
     let kept = table.lines().filter_map(|line| line.strip_prefix("private ").or(line.strip_prefix("query ")));
     let private: Vec<String> = kept.flat_map(|url| [format!("baseurl = {url}"), format!("metalink = {url}")]).collect();
     let sections = private.iter().enumerate().map(|(n, line)| format!("[n{n}]\n{line}\ngpgcheck = 1\n"));

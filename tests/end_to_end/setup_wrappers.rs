@@ -398,7 +398,7 @@ fn wrapper_leaves_pacman_input_and_output_unchanged() {
 #[test]
 fn private_urls_are_never_sent_to_a_node() {
     let lab = Lab::new(signed_pacman_repository);
-    let examples = include_str!("../../node/src/server/setup/private_urls.txt");
+    let examples = include_str!("../fixtures/private_urls.txt");
     let mut settings = "[options]\nArchitecture = auto\nSigLevel = Required\n".to_owned();
     for (number, line) in examples.lines().enumerate() {
         let (kind, url) = line.split_once(' ').unwrap();

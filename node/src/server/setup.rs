@@ -1,5 +1,5 @@
 //! Assembles the client setup script, which nodes serve and `imirror client-config` runs. It consists of common code
-//! and one part per package manager, kept in that family's directory.
+//! and one part per package manager, kept in `client/scripts/`.
 
 use std::sync::LazyLock;
 
@@ -15,15 +15,16 @@ use crate::family::{Client, clients};
 pub fn script() -> &'static str {
     static SCRIPT: LazyLock<String> = LazyLock::new(|| {
         let frame = [
-            include_str!("setup/frame.sh"),
+            include_str!("../../../client/scripts/setup/frame.sh"),
             &programs(),
-            include_str!("setup/files.sh"),
-            include_str!("setup/earlier.sh"),
-            include_str!("setup/path.sh"),
-            include_str!("setup/services.sh"),
+            include_str!("../../../client/scripts/setup/files.sh"),
+            include_str!("../../../client/scripts/setup/earlier.sh"),
+            include_str!("../../../client/scripts/setup/path.sh"),
+            include_str!("../../../client/scripts/setup/services.sh"),
         ]
         .concat();
-        let parts = clients().map(|client| client.script).chain([include_str!("setup/tools/tools.sh")]);
+        let parts =
+            clients().map(|client| client.script).chain([include_str!("../../../client/scripts/setup/tools.sh")]);
         [&*frame].into_iter().chain(parts).chain(["\n{ main \"$@\"; }\n"]).collect()
     });
     &SCRIPT
@@ -32,9 +33,9 @@ pub fn script() -> &'static str {
 /// Client programs that are not specific to a package manager. `client.sh` is the common prefix of all shell programs,
 /// and the setup script uses its functions too.
 const PROGRAMS: [(&str, &str); 3] = [
-    ("client.sh", include_str!("setup/client.sh")),
-    ("nearest.py", include_str!("setup/tools/nearest.py")),
-    ("keys.py", include_str!("setup/tools/keys.py")),
+    ("client.sh", include_str!("../../../client/scripts/shared/client.sh")),
+    ("nearest.py", include_str!("../../../client/scripts/tools/nearest.py")),
+    ("keys.py", include_str!("../../../client/scripts/tools/keys.py")),
 ];
 
 /// Generates the shell function `program`, which prints a client program by name.

@@ -2,7 +2,7 @@
 //! node displays or logs goes through [`redact`].
 //!
 //! The programs installed on clients apply the same rules, so that such URLs are not sent to a node in the first place.
-//! `server/setup/private_urls.txt` has test cases for all implementations.
+//! `tests/fixtures/private_urls.txt` has test cases for all implementations.
 
 use std::borrow::Cow;
 
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
     use serde_json::Value;
 
-    const EXAMPLES: &str = include_str!("../server/setup/private_urls.txt");
+    const EXAMPLES: &str = include_str!("../../../tests/fixtures/private_urls.txt");
 
     #[test]
     fn urls_that_clients_treat_as_private_are_redacted() {

@@ -26,22 +26,22 @@ const CLIENTS: [Client; 2] = [
         manual_setup: "# /etc/dnf/dnf.conf, section [main]\nproxy=http://{node}\n# Behind a proxy it would measure the proxy:\nfastestmirror=0\n\
                   # It caches plain http only. With this at the end of a metalink dnf finds no other mirrors (openh264 has no such ones):\n# &protocol=http\n\
                   # Repositories over https are cached when asked for as http://{node}/HTTPS///HOST/PATH in `baseurl`.\n",
-        script: include_str!("dnf.sh"),
+        script: include_str!("../../../../client/scripts/dnf/setup.sh"),
         programs: &[
-            ("dnf-repositories", include_str!("dnf_repositories.sh")),
-            ("dnf4.py", include_str!("dnf4.py")),
-            ("dnf5", include_str!("dnf5.sh")),
-            ("dnf5-in-front", include_str!("dnf5_in_front.sh")),
+            ("dnf-repositories", include_str!("../../../../client/scripts/dnf/map_repositories.sh")),
+            ("dnf4.py", include_str!("../../../../client/scripts/dnf/dnf4_plugin.py")),
+            ("dnf5", include_str!("../../../../client/scripts/dnf/dnf5_action.sh")),
+            ("dnf5-in-front", include_str!("../../../../client/scripts/dnf/dnf5_wrapper.sh")),
             (
                 "dnf-copies",
                 concat!(
-                    include_str!("../write_back.sh"),
-                    include_str!("dnf_settings.sh"),
-                    include_str!("dnf_changes.sh"),
-                    include_str!("dnf_copies.sh")
+                    include_str!("../../../../client/scripts/shared/write_back.sh"),
+                    include_str!("../../../../client/scripts/dnf/parse_config.sh"),
+                    include_str!("../../../../client/scripts/dnf/service_changes.sh"),
+                    include_str!("../../../../client/scripts/dnf/repo_copies.sh")
                 ),
             ),
-            ("microdnf", include_str!("microdnf_in_front.sh")),
+            ("microdnf", include_str!("../../../../client/scripts/dnf/microdnf_wrapper.sh")),
         ],
     },
     Client {
@@ -52,10 +52,22 @@ const CLIENTS: [Client; 2] = [
         falls_back: true,
         manual_setup: "# /etc/sysconfig/proxy\nPROXY_ENABLED=\"yes\"\nHTTP_PROXY=\"http://{node}\"\n\
                   # or, for one repository, in /etc/zypp/repos.d/NAME.repo\n# baseurl=http://{node}/HOST/PATH\n",
-        script: include_str!("zypper.sh"),
+        script: include_str!("../../../../client/scripts/zypper/setup.sh"),
         programs: &[
-            ("zypper", concat!(include_str!("../in_front.sh"), include_str!("zypper_in_front.sh"))),
-            ("zypper-url", concat!(include_str!("../in_front.sh"), include_str!("zypper_url.sh"))),
+            (
+                "zypper",
+                concat!(
+                    include_str!("../../../../client/scripts/shared/wrapper.sh"),
+                    include_str!("../../../../client/scripts/zypper/wrapper.sh")
+                ),
+            ),
+            (
+                "zypper-url",
+                concat!(
+                    include_str!("../../../../client/scripts/shared/wrapper.sh"),
+                    include_str!("../../../../client/scripts/zypper/url_resolver.sh")
+                ),
+            ),
         ],
     },
 ];

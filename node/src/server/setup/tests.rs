@@ -208,7 +208,7 @@ fn no_file_but_ours_changes_and_all_of_ours_go_in_every_shell() {
 }
 
 /// As nodes handed it out before it left other people's files alone.
-const RELEASED: &str = include_str!("released.sh");
+const RELEASED: &str = include_str!("../../../../tests/fixtures/released.sh");
 
 #[test]
 fn a_set_up_by_an_earlier_version_is_taken_back_to_the_byte() {
@@ -445,15 +445,15 @@ fn what_to_write_by_hand_names_the_node_and_the_file() {
 /// may reach a node as such, not as a repository.
 #[test]
 fn urls_that_only_their_own_server_may_see() {
-    let sh = ". node/src/server/setup/client.sh
+    let sh = ". client/scripts/shared/client.sh
         while read -r kind url; do
           if is_private \"$url\" list; then found=private; elif is_private \"$url\"; then found=list; else found=public; fi
           [ \"$kind\" != query ] || kind=private
           [ \"$kind\" = \"$found\" ] || echo \"$found: $url\"
-        done <node/src/server/setup/private_urls.txt";
-    let perl = r#"open my $file, '<', 'node/src/family/deb/apt.pl' or die; my $program = join '', <$file>;
+        done <tests/fixtures/private_urls.txt";
+    let perl = r#"open my $file, '<', 'client/scripts/apt/transport.pl' or die; my $program = join '', <$file>;
         $program =~ s/^main\(\@ARGV\);$//m; eval $program; die $@ if $@;
-        open my $table, '<', 'node/src/server/setup/private_urls.txt' or die;
+        open my $table, '<', 'tests/fixtures/private_urls.txt' or die;
         while (<$table>) { my ($kind, $url) = /(\S+) (.*)/; print "$kind: $url\n" if is_private($url) xor $kind ne 'public' }"#;
     let shells = SHELLS.map(|shell| [shell, &["-c", sh]].concat());
     for program in shells.into_iter().chain([vec!["perl", "-e", perl]]) {
@@ -477,7 +477,7 @@ fn what_answers_everything_is_no_node() {
     });
     let (node, dir) = (node(), tempfile::tempdir().unwrap());
     fs::write(dir.path().join("nodes"), format!("{address}\n{node}\n")).unwrap();
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/server/setup/client.sh");
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/scripts/shared/client.sh");
     for shell in SHELLS {
         let lines = ". \"$0\"; HERE=$1; find_node; echo \"$node\"";
         let ran = Command::new(shell[0]).args(&shell[1..]).args(["-c", lines]).args([&program, dir.path()]).output();
@@ -487,7 +487,7 @@ fn what_answers_everything_is_no_node() {
 
 #[test]
 fn programs_in_python_pass_their_own_tests() {
-    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src/server/setup/tools");
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/scripts/tools");
     let ran = Command::new("python3").args(["-B", "test_tools.py"]).current_dir(dir).output().unwrap();
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
 }
