@@ -29,7 +29,7 @@ pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
     };
     let filter = parse(filter).ok_or_else(|| {
         UsageError(format!(
-            "{source}{filter}: expected error, warn, info, debug, trace or off, or a filter such as `imirror::download=debug`"
+            "{source}{filter}: expected error, warn, info, debug, trace or off, or a filter such as `imirror::fetch=debug`"
         ))
     })?;
     // Omit timestamps: a person at a terminal sees lines as they arrive, and log collectors add their own.
@@ -66,29 +66,37 @@ fn without_spans(filter: &str) -> String {
 }
 
 /// Former module names that are still accepted in log filters, each with the modules that replaced it.
-const FORMER_MODULE_NAMES: [(&str, &[&str]); 9] = [
+const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("classify", &["family"]),
+    ("cluster::noise", &["cluster::packet_filter"]),
+    ("daemon::names", &["daemon::statistics"]),
+    ("daemon::parts", &["daemon::components"]),
     ("door", &["server"]),
     ("download", &["fetch"]),
+    ("fetch::answer", &["fetch::response"]),
+    ("fetch::forget", &["fetch::purge"]),
     ("flight", &["fetch"]),
     ("helper", &["prefetch"]),
     ("journey", &["proxy", "fetch", "snapshots"]),
     ("ledger", &["telemetry"]),
     ("origin", &["fetch"]),
+    ("registries::passed", &["fetch::relay"]),
     ("repos", &["repository"]),
+    ("repository::generations::folder", &["repository::generations::storage"]),
+    ("repository::generations::learning", &["repository::generations::parsing"]),
+    ("store::place", &["store::location"]),
+    ("store::room", &["store::capacity"]),
 ];
 
 fn with_current_module_names(filter: &str) -> String {
     let directives = filter.split(',').map(str::trim).filter(|directive| !directive.is_empty());
     let directives = directives.flat_map(|directive| {
-        let (module, rest) = match directive.strip_prefix("imirror::") {
-            Some(path) => path.split_at(path.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(path.len())),
-            None => ("", ""),
-        };
-        match FORMER_MODULE_NAMES.iter().find(|(earlier, _)| *earlier == module) {
-            Some((_, present)) => present.iter().map(|name| format!("imirror::{name}{rest}")).collect(),
-            None => vec![directive.to_owned()],
-        }
+        let replaced = FORMER_MODULE_NAMES.iter().find_map(|(former, current)| {
+            let rest = directive.strip_prefix("imirror::")?.strip_prefix(former)?;
+            let is_whole_name = rest.is_empty() || rest.starts_with([':', '=']);
+            is_whole_name.then(|| current.iter().map(|name| format!("imirror::{name}{rest}")).collect())
+        });
+        replaced.unwrap_or_else(|| vec![directive.to_owned()])
     });
     directives.collect::<Vec<_>>().join(",")
 }
@@ -210,6 +218,7 @@ mod tests {
     fn former_module_names_in_filters_are_translated() {
         for (filter, expected) in [
             ("info,imirror::flight=debug", "info,imirror::fetch=debug"),
+            ("imirror::store::room=debug", "imirror::store::capacity=debug"),
             ("imirror::journey=trace", "imirror::proxy=trace,imirror::fetch=trace,imirror::snapshots=trace"),
             ("warn,imirror::flights=info,quinn::door=info", "warn,imirror::flights=info,quinn::door=info"),
         ] {
@@ -226,7 +235,8 @@ mod tests {
     #[test]
     fn former_module_names_map_to_existing_modules() {
         for name in FORMER_MODULE_NAMES.iter().flat_map(|(_, present)| *present) {
-            assert!(include_str!("../lib.rs").contains(&format!("\npub mod {name};\n")), "{name}");
+            let module = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(name.replace("::", "/"));
+            assert!(module.is_dir() || module.with_extension("rs").is_file(), "{name}");
         }
     }
 
