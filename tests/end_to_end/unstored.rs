@@ -83,6 +83,23 @@ fn package_damaged_in_transit_is_not_served_after_the_mirror_recovers() {
 }
 
 #[test]
+fn disputed_package_is_passed_on_only_from_the_clients_mirror() {
+    let (own, other) = (Origin::start(), Origin::start());
+    let (listed, rebuilt) = (content(1, 20_000), content(2, 20_000));
+    let node = Node::start(&[own.address(), other.address()], "");
+    for (origin, body) in [(&own, rebuilt.clone()), (&other, with_flipped_bit(&listed))] {
+        publish(origin, 1, &[("hello", &listed)]);
+        update(&node, origin);
+        origin.put(&pool("hello"), Page::new(body));
+    }
+    let responses: Vec<_> = (0..4).map(|_| node.get(&own.url(&pool("hello")))).collect();
+    assert!(!other.requests(&pool("hello")).is_empty(), "the node looks for the listed package at both mirrors");
+    let mut delivered = responses.iter().filter(|response| response.status == 200 && response.complete).peekable();
+    assert!(delivered.peek().is_some(), "the client gets what its mirror serves");
+    delivered.for_each(|response| assert_body(response, &rebuilt));
+}
+
+#[test]
 fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
     let (origin, old) = (Origin::start(), content(1, 100_000));
     let node = Node::start(&[origin.address()], "");

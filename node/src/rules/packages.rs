@@ -249,6 +249,16 @@ mod tests {
     }
 
     #[test]
+    fn layer_marked_private_is_cached_but_a_tag_is_not() {
+        let check = |path: &str| {
+            let url = Url::parse(&format!("https://registry.example.org/v2/tools/{path}")).unwrap();
+            storable(&url, StatusCode::OK, &headers(&[("cache-control", "private, max-age=0")]))
+        };
+        assert_eq!(check(&format!("blobs/sha256:{}", "ab".repeat(32))), Ok(()));
+        assert_eq!(check("manifests/latest"), Err(NotStored::Private));
+    }
+
+    #[test]
     fn web_page_is_detected_by_content_despite_content_type() {
         let html = ["text/html; charset=utf-8", "TEXT/HTML", "text/html ;x", "Application/XHTML+xml;q"];
         for kind in html.into_iter().chain(["application/octet-stream", "text/html5-package"]) {

@@ -267,6 +267,24 @@ async fn requests_wait_briefly_for_index_being_parsed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn requests_wait_for_an_index_that_came_from_another_mirror() {
+    let dir = tempfile::tempdir().unwrap();
+    let generations = Arc::new(Generations::open(dir.path()).unwrap());
+    let index = packages(&[("a", 7)]);
+    let text = release(1, &index);
+    let [listed, _] = [ROOT, "http://b.example.org/d/dists/s/InRelease"].map(|at| {
+        let job = generations.on_metadata_cached(&url(at), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
+        job.read(text.as_bytes(), Timestamp(1)).unwrap()
+    });
+    let job = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(index.as_bytes()))).unwrap();
+    let at_other_mirror = url("http://b.example.org/d/pool/a_1.deb");
+    let waiting = generations.expected_checksum(&at_other_mirror, |_| None);
+    let parse = async { job.read(index.as_bytes(), Timestamp(1)).unwrap() };
+    let (checksum, _) = futures_util::future::join(waiting, parse).await;
+    assert_eq!(checksum.unwrap().size, Some(7));
+}
+
+#[tokio::test(start_paused = true)]
 async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());

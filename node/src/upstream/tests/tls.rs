@@ -15,6 +15,25 @@ async fn tls_is_verified_and_its_connections_are_kept() {
 }
 
 #[tokio::test]
+async fn second_connection_resumes_the_tls_session() {
+    let (Step::Tls(acceptor), roots) = identity("127.0.0.1", (2000, 2100)) else { unreachable!() };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = Url::parse(&format!("https://{}/", listener.local_addr().unwrap())).unwrap();
+    let client = trusting(&config(None), roots);
+    for expected in [rustls::HandshakeKind::Full, rustls::HandshakeKind::Resumed] {
+        let serve = async {
+            let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
+            read_request(&mut stream).await.unwrap();
+            stream.write_all(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n").await.unwrap();
+            stream.shutdown().await.unwrap();
+            stream.get_ref().1.handshake_kind()
+        };
+        let (handshake, response) = tokio::join!(serve, client.send(get(url.clone())));
+        assert_eq!((response.unwrap().status.as_u16(), handshake), (204, Some(expected)));
+    }
+}
+
+#[tokio::test]
 async fn plain_http_port_is_reported_as_not_using_tls() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("https://{}/", listener.local_addr().unwrap())).unwrap();
