@@ -1,1 +1,3 @@
 //! The client program, `imirror client`, and the scripts that set up package managers.
+
+pub mod scripts;

@@ -147,10 +147,6 @@ pub struct Client {
     pub falls_back: bool,
     /// The lines for manual configuration, with `{node}` as the placeholder for the node's `HOST:PORT`.
     pub manual_setup: &'static str,
-    /// Its part of the setup script: POSIX shell functions whose names start with `name`.
-    pub script: &'static str,
-    /// The name and source text of each program that the setup script installs on a client.
-    pub programs: &'static [(&'static str, &'static str)],
 }
 
 /// Returns the package managers of all families.

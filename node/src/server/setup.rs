@@ -1,53 +1,12 @@
-//! Assembles the client setup script, which nodes serve and `imirror client-config` runs. It consists of common code
-//! and one part per package manager, kept in `client/scripts/`.
-
-use std::sync::LazyLock;
+//! Serves the client setup script, and builds the commands that run it.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
+pub use imirror_client::scripts::setup_script as script;
 use sha2::{Digest, Sha256};
 
 use super::pages::text;
-use crate::family::{Client, clients};
-
-/// Returns the setup script, which is identical on all nodes that run the same binary. Only its last line starts the
-/// setup, so a truncated download changes nothing.
-pub fn script() -> &'static str {
-    static SCRIPT: LazyLock<String> = LazyLock::new(|| {
-        let frame = [
-            include_str!("../../../client/scripts/setup/frame.sh"),
-            &programs(),
-            include_str!("../../../client/scripts/setup/files.sh"),
-            include_str!("../../../client/scripts/setup/earlier.sh"),
-            include_str!("../../../client/scripts/setup/path.sh"),
-            include_str!("../../../client/scripts/setup/services.sh"),
-        ]
-        .concat();
-        let parts =
-            clients().map(|client| client.script).chain([include_str!("../../../client/scripts/setup/tools.sh")]);
-        [&*frame].into_iter().chain(parts).chain(["\n{ main \"$@\"; }\n"]).collect()
-    });
-    &SCRIPT
-}
-
-/// Client programs that are not specific to a package manager. `client.sh` is the common prefix of all shell programs,
-/// and the setup script uses its functions too.
-const PROGRAMS: [(&str, &str); 3] = [
-    ("client.sh", include_str!("../../../client/scripts/shared/client.sh")),
-    ("nearest.py", include_str!("../../../client/scripts/tools/nearest.py")),
-    ("keys.py", include_str!("../../../client/scripts/tools/keys.py")),
-];
-
-/// Generates the shell function `program`, which prints a client program by name.
-fn programs() -> String {
-    let all = PROGRAMS.iter().chain(clients().flat_map(|client| client.programs));
-    let each =
-        all.map(|(name, text)| format!("    {name}) cat <<'END_OF_PROGRAM' ;;\n{}\nEND_OF_PROGRAM\n", text.trim_end()));
-    format!(
-        "\n# === The programs that get onto the client, as they are\n\nprogram() {{ # NAME: its text\n  case $1 in\n{}  esac\n}}\n\neval \"$(program client.sh)\"\n",
-        each.collect::<String>()
-    )
-}
+use crate::family::Client;
 
 /// Returns the manual proxy settings for a package manager, followed by the setup command, which covers more cases.
 pub fn manual_setup(client: &Client, node: &str) -> String {

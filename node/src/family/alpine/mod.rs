@@ -21,14 +21,6 @@ const CLIENTS: [Client; 1] = [Client {
     falls_back: false,
     manual_setup: "# in the shell that runs apk; it uses a proxy only for lines with http: in /etc/apk/repositories\n\
               export http_proxy=http://{node}\n",
-    script: include_str!("../../../../client/scripts/apk/setup.sh"),
-    programs: &[(
-        "apk",
-        concat!(
-            include_str!("../../../../client/scripts/shared/wrapper.sh"),
-            include_str!("../../../../client/scripts/apk/wrapper.sh")
-        ),
-    )],
 }];
 
 impl FamilyRules for Alpine {

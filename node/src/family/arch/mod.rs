@@ -22,15 +22,6 @@ const CLIENTS: [Client; 1] = [Client {
     manual_setup: "# /etc/pacman.conf, in each repository's section, above its Server or Include line;\n\
               # packages come from here, databases from the Server as well when it is listed like this:\n\
               CacheServer = http://{node}/MIRROR-HOST/PATH/$repo/os/$arch\nServer = http://{node}/MIRROR-HOST/PATH/$repo/os/$arch\n",
-    script: include_str!("../../../../client/scripts/pacman/setup.sh"),
-    programs: &[(
-        "pacman",
-        concat!(
-            include_str!("../../../../client/scripts/shared/wrapper.sh"),
-            include_str!("../../../../client/scripts/shared/write_back.sh"),
-            include_str!("../../../../client/scripts/pacman/wrapper.sh")
-        ),
-    )],
 }];
 
 impl FamilyRules for Arch {

@@ -27,8 +27,6 @@ const CLIENTS: [Client; 1] = [Client {
     falls_back: true,
     manual_setup: "# /etc/apt/apt.conf.d/30imirror\nAcquire::http::Proxy \"http://{node}\";\n\
               # Repositories over https: write http://HTTPS///HOST/PATH instead of https://HOST/PATH in the sources.\n",
-    script: include_str!("../../../../client/scripts/apt/setup.sh"),
-    programs: &[("apt.pl", include_str!("../../../../client/scripts/apt/transport.pl"))],
 }];
 
 impl FamilyRules for Deb {

@@ -26,23 +26,6 @@ const CLIENTS: [Client; 2] = [
         manual_setup: "# /etc/dnf/dnf.conf, section [main]\nproxy=http://{node}\n# Behind a proxy it would measure the proxy:\nfastestmirror=0\n\
                   # It caches plain http only. With this at the end of a metalink dnf finds no other mirrors (openh264 has no such ones):\n# &protocol=http\n\
                   # Repositories over https are cached when asked for as http://{node}/HTTPS///HOST/PATH in `baseurl`.\n",
-        script: include_str!("../../../../client/scripts/dnf/setup.sh"),
-        programs: &[
-            ("dnf-repositories", include_str!("../../../../client/scripts/dnf/map_repositories.sh")),
-            ("dnf4.py", include_str!("../../../../client/scripts/dnf/dnf4_plugin.py")),
-            ("dnf5", include_str!("../../../../client/scripts/dnf/dnf5_action.sh")),
-            ("dnf5-in-front", include_str!("../../../../client/scripts/dnf/dnf5_wrapper.sh")),
-            (
-                "dnf-copies",
-                concat!(
-                    include_str!("../../../../client/scripts/shared/write_back.sh"),
-                    include_str!("../../../../client/scripts/dnf/parse_config.sh"),
-                    include_str!("../../../../client/scripts/dnf/service_changes.sh"),
-                    include_str!("../../../../client/scripts/dnf/repo_copies.sh")
-                ),
-            ),
-            ("microdnf", include_str!("../../../../client/scripts/dnf/microdnf_wrapper.sh")),
-        ],
     },
     Client {
         name: "zypper",
@@ -52,23 +35,6 @@ const CLIENTS: [Client; 2] = [
         falls_back: true,
         manual_setup: "# /etc/sysconfig/proxy\nPROXY_ENABLED=\"yes\"\nHTTP_PROXY=\"http://{node}\"\n\
                   # or, for one repository, in /etc/zypp/repos.d/NAME.repo\n# baseurl=http://{node}/HOST/PATH\n",
-        script: include_str!("../../../../client/scripts/zypper/setup.sh"),
-        programs: &[
-            (
-                "zypper",
-                concat!(
-                    include_str!("../../../../client/scripts/shared/wrapper.sh"),
-                    include_str!("../../../../client/scripts/zypper/wrapper.sh")
-                ),
-            ),
-            (
-                "zypper-url",
-                concat!(
-                    include_str!("../../../../client/scripts/shared/wrapper.sh"),
-                    include_str!("../../../../client/scripts/zypper/url_resolver.sh")
-                ),
-            ),
-        ],
     },
 ];
 

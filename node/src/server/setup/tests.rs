@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::*;
+use crate::family::clients;
 
 /// The programs that systems call `sh`.
 const SHELLS: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"]];
@@ -583,7 +584,7 @@ fn somebody_elses_file_in_the_place_of_ours_stays() {
 fn programs_on_clients_pass_their_linters() {
     let dir = tempfile::tempdir().unwrap();
     let head = PROGRAMS[0].1;
-    let all = PROGRAMS.iter().chain(clients().flat_map(|client| client.programs));
+    let all = imirror_client::scripts::PROGRAMS.iter();
     let mut files: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
     for (name, text) in all.copied().skip(1).chain([("script", script())]) {
         let (linter, text) = match text.lines().next().unwrap_or_default() {

@@ -1,0 +1,69 @@
+//! Assembles the setup script from the files in `client/scripts/`. Nodes serve the script, and `imirror client-config`
+//! runs it. `client/README.md` lists where each file is installed.
+
+use std::sync::LazyLock;
+
+/// Includes files from `client/scripts/` and joins them.
+macro_rules! sources {
+    ($($path:literal),+ $(,)?) => {
+        concat!($(include_str!(concat!("../scripts/", $path))),+)
+    };
+}
+
+/// The beginning of the setup script, with its `#!` line.
+const FRAME: &str = sources!("setup/frame.sh");
+
+/// The other parts of the setup script. They only define functions and variables. Package managers are set up in this
+/// order.
+const SETUP_PARTS: &str = sources!(
+    "setup/files.sh",
+    "setup/earlier.sh",
+    "setup/path.sh",
+    "setup/services.sh",
+    "apt/setup.sh",
+    "dnf/setup.sh",
+    "zypper/setup.sh",
+    "pacman/setup.sh",
+    "apk/setup.sh",
+    "setup/tools.sh",
+);
+
+/// The name and text of each program that the setup script can install. `client.sh` is the common prefix of the shell
+/// programs that have no `#!` line, and the setup script uses its functions too.
+pub const PROGRAMS: &[(&str, &str)] = &[
+    ("client.sh", sources!("shared/client.sh")),
+    ("nearest.py", sources!("tools/nearest.py")),
+    ("keys.py", sources!("tools/keys.py")),
+    ("apt.pl", sources!("apt/transport.pl")),
+    ("dnf-repositories", sources!("dnf/map_repositories.sh")),
+    ("dnf4.py", sources!("dnf/dnf4_plugin.py")),
+    ("dnf5", sources!("dnf/dnf5_action.sh")),
+    ("dnf5-in-front", sources!("dnf/dnf5_wrapper.sh")),
+    (
+        "dnf-copies",
+        sources!("shared/write_back.sh", "dnf/parse_config.sh", "dnf/service_changes.sh", "dnf/repo_copies.sh"),
+    ),
+    ("microdnf", sources!("dnf/microdnf_wrapper.sh")),
+    ("zypper", sources!("shared/wrapper.sh", "zypper/wrapper.sh")),
+    ("zypper-url", sources!("shared/wrapper.sh", "zypper/url_resolver.sh")),
+    ("pacman", sources!("shared/wrapper.sh", "shared/write_back.sh", "pacman/wrapper.sh")),
+    ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),
+];
+
+/// Returns the setup script, which is identical for all copies of a binary. Only its last line starts the setup, so a
+/// truncated download changes nothing.
+pub fn setup_script() -> &'static str {
+    static SCRIPT: LazyLock<String> =
+        LazyLock::new(|| [FRAME, &program_function(), SETUP_PARTS, "\n{ main \"$@\"; }\n"].concat());
+    &SCRIPT
+}
+
+/// Generates the shell function `program`, which prints one of [`PROGRAMS`] by name.
+fn program_function() -> String {
+    let mut function = String::from("\n# === The programs that this script installs\n\n");
+    function.push_str("# Prints the text of a program.\nprogram() { # NAME\n  case $1 in\n");
+    for (name, text) in PROGRAMS {
+        function.extend(["    ", name, ") cat <<'END_OF_PROGRAM' ;;\n", text.trim_end(), "\nEND_OF_PROGRAM\n"]);
+    }
+    function + "  esac\n}\n\neval \"$(program client.sh)\"\n"
+}
