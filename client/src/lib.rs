@@ -1,3 +1,4 @@
 //! The client program, `imirror client`, and the scripts that set up package managers.
 
+pub mod cli;
 pub mod scripts;

@@ -8,7 +8,7 @@ use clap::{Command, Subcommand};
 /// The headings and their subcommands, in display order.
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Everyday commands", &["status", "top", "why", "doctor", "nodes", "clients"]),
-    ("Set up nodes and clients", &["run", "install", "uninstall", "site", "join", "config", "client-config"]),
+    ("Set up nodes and clients", &["run", "install", "uninstall", "site", "join", "config", "client-config", "client"]),
     ("Manage the cache", &["lookup", "purge", "verify", "prefetch", "drain"]),
     ("Integrate with Squid and apt", &["squid-config", "squid-rewrite", "squid-store-id", "apt-proxy-detect"]),
     ("Generate documentation and completions", &["man", "completions"]),

@@ -19,6 +19,7 @@ mod squid;
 mod status;
 mod top;
 
+use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -255,6 +256,16 @@ enum Command {
         #[command(flatten)]
         options: client_config::ClientConfigArgs,
     },
+    /// Run the local proxy and the client's helper commands.
+    ///
+    /// The setup script, the package manager hooks and the systemd units on a client run these subcommands.
+    /// `imirror client --help` lists them.
+    #[command(after_help = "Example:\n  imirror client help", disable_help_flag = true)]
+    Client {
+        /// The client subcommand and its arguments.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
     /// Find a node for apt's proxy auto-detection.
     ///
     /// Prints the URL of a node on this machine or on the local network, or DIRECT if there is none. It is intended for
@@ -361,6 +372,10 @@ struct Output {
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
+    // Package manager hooks run `imirror client` for every download, so it skips the node's larger command line.
+    if std::env::args_os().nth(1).is_some_and(|word| word == "client") {
+        return imirror_client::cli::main(std::env::args_os().skip(2));
+    }
     let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
     let is_json = wants_json(&matches);
     match Arguments::from_arg_matches(&matches).map_or_else(|error| exit_with_usage(error), dispatch) {
@@ -509,6 +524,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Config { verb: Some(ConfigCommand::Check { .. }), output } => check(&load()?, output)?,
         Command::Config { verb: Some(ConfigCommand::Example), .. } => write(&config::keys::example_file())?,
         Command::ClientConfig { family, options } => return client_config::dispatch(family, &options, load),
+        Command::Client { arguments } => return Ok(imirror_client::cli::main(arguments)),
         Command::AptProxyDetect { uri: _, node } => {
             let config = load().ok().map(|loaded| loaded.config);
             let mdns = config.as_ref().is_none_or(|config| config.site.mdns);

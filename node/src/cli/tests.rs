@@ -38,6 +38,7 @@ Set up nodes and clients:
   join              Add this machine to an existing site
   config            Show or check the configuration
   client-config     Configure a package manager to use the cache
+  client            Run the local proxy and the client's helper commands
 
 Manage the cache:
   lookup            Show the cache state of a URL

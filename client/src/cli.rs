@@ -1,0 +1,46 @@
+//! The `imirror client` subcommands. Package manager hooks run some of them for every download, so this command line is
+//! parsed separately from the node's, before the node reads its configuration or starts a runtime.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
+/// Connect this machine to an imirror site.
+///
+/// The setup script, the package manager hooks and the systemd units run these subcommands. To set up a client, check
+/// it or undo its setup, use the setup script, which is installed as /usr/local/sbin/imirror-setup.
+#[derive(Debug, Parser)]
+#[command(name = "client", bin_name = "imirror client", no_binary_name = true, arg_required_else_help = true)]
+struct ClientArguments {
+    #[command(subcommand)]
+    command: ClientCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ClientCommand {}
+
+/// Runs the subcommand in `arguments`, which are the words after `imirror client`. Returns the subcommand's exit code,
+/// or 1 after an error. Exits with 2 if the arguments are invalid.
+pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+    run_command(ClientArguments::parse_from(arguments).command).unwrap_or_else(|error| {
+        // Ignore write errors, because there is nowhere left to report them.
+        let _ = writeln!(io::stderr(), "imirror: {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {
+    match command {}
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn clap_definition_is_consistent() {
+        super::ClientArguments::command().debug_assert();
+    }
+}
