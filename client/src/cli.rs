@@ -19,7 +19,10 @@ struct ClientArguments {
 }
 
 #[derive(Debug, Subcommand)]
-enum ClientCommand {}
+enum ClientCommand {
+    #[command(flatten)]
+    Nodes(crate::nodes::Command),
+}
 
 /// Runs the subcommand in `arguments`, which are the words after `imirror client`. Returns the subcommand's exit code,
 /// or 1 after an error. Exits with 2 if the arguments are invalid.
@@ -32,7 +35,9 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {
-    match command {}
+    match command {
+        ClientCommand::Nodes(command) => command.run(),
+    }
 }
 
 #[cfg(test)]

@@ -81,6 +81,11 @@ impl Token {
         blake3::derive_key("imirror 2026 site authority Ed25519 seed", &self.0)
     }
 
+    /// Returns the seed for the Ed25519 key that clients pin. It is secret, but does not reveal the token.
+    pub fn site_key_seed(&self) -> [u8; 32] {
+        blake3::derive_key("imirror 2026 site key for clients Ed25519 seed", &self.0)
+    }
+
     /// Returns the public site ID that is announced over mDNS. It shows which nodes belong together, but does not prove
     /// membership or reveal the token.
     pub fn site_id(&self) -> SiteId {

@@ -350,6 +350,9 @@ enum SiteCommand {
     #[command(after_help = "Example:\n  imirror site new")]
     New {
         /// Replace the existing token, so that this machine leaves its current site.
+        ///
+        /// Clients adopt the new site key once no node uses the old token any more. If the old token has leaked, see
+        /// `imirror site drop-former-keys`.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -361,6 +364,13 @@ enum SiteCommand {
     /// site, so treat it like a password.
     #[command(after_help = "Example:\n  imirror site show")]
     Show(Output),
+    /// Stop signing node lists with the keys of earlier tokens.
+    ///
+    /// After its token has changed, a node still signs with the former site key, so that clients can adopt the new one.
+    /// Once the former keys are dropped on all nodes, a client that has not adopted the new key bypasses the cache.
+    /// Such a client still trusts the former key, so run the setup command on it again.
+    #[command(after_help = "Example:\n  imirror site drop-former-keys")]
+    DropFormerKeys,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
@@ -483,6 +493,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Site { verb: SiteCommand::Show(output) } => {
             print(&site::show(load_for_site()?)?, output, site::screen)?
         }
+        Command::Site { verb: SiteCommand::DropFormerKeys } => write(&site::drop_former_keys(&load_for_site()?)?)?,
         Command::Join { token, node } => write(&site::join(&load_for_site()?, &token, node)?)?,
         Command::Install(options) => write(&install::install(&Arguments::command(), &options, load)?)?,
         Command::Uninstall { keep } => write(&install::uninstall(&Arguments::command(), keep)?)?,

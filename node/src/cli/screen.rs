@@ -60,7 +60,7 @@ pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
     let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
     let mut rows = vec![["CLIENT", "LAST SEEN", "REQUESTS", "RECEIVED", "SAVED", "NODE"].map(ToOwned::to_owned)];
     rows.extend(clients.clients.iter().map(|it| {
-        let Client { name, requests, bytes: received, bytes_saved, last_seen } = &it.client;
+        let Client { name, requests, bytes: received, bytes_saved, last_seen, .. } = &it.client;
         let (received, saved) = (bytes(*received), bytes(*bytes_saved));
         [name.clone(), ago(*last_seen), requests.to_string(), received, saved, it.node.clone()]
     }));

@@ -10,7 +10,7 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::{UsageError, control, install, request};
-use crate::cluster::identity;
+use crate::cluster::{identity, site_keys};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::server::binary::{self, BinaryInfo};
 use crate::server::setup;
@@ -27,6 +27,8 @@ const SERVICE_STATE_DIR: &str = "/var/lib/imirror";
 pub(super) struct SiteInfo {
     /// The public ID of the site.
     id: String,
+    /// The public key that clients pin.
+    key: String,
     /// The secret token that grants membership of the site.
     token: String,
     /// The command that makes another machine join the site.
@@ -50,12 +52,13 @@ impl SiteInfo {
     fn of(token: &Token) -> Self {
         let spelled = token.to_text();
         let join = format!("imirror join {spelled}");
-        Self { id: token.site_id().to_string(), join, token: spelled, lines: JoinCommands::default() }
+        let key = site_keys::site_key(token).to_string();
+        Self { id: token.site_id().to_string(), key, join, token: spelled, lines: JoinCommands::default() }
     }
 }
 
 pub(super) fn screen(shown: &SiteInfo) -> String {
-    let SiteInfo { id, token, join, lines } = shown;
+    let SiteInfo { id, key, token, join, lines } = shown;
     let more = [
         ("To set up a client, run this on it", &lines.client),
         ("To set up a client and verify the script first, run this instead", &lines.client_checked),
@@ -63,7 +66,7 @@ pub(super) fn screen(shown: &SiteInfo) -> String {
     ];
     let more = more.iter().filter_map(|(what, line)| Some(format!("\n{what}:\n\n{}\n", line.as_ref()?)));
     format!(
-        "site    {id}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n\
+        "site    {id}\nkey     {key}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n\
          To add another machine, run this on it: {join}\n{}",
         more.collect::<String>()
     )
@@ -97,6 +100,20 @@ pub(super) fn show(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
             )
         }
     }
+}
+
+/// Deletes the site keys of earlier tokens, and returns a message that describes the next step.
+pub(super) fn drop_former_keys(loaded: &LoadedConfig) -> anyhow::Result<String> {
+    let state_dir = &loaded.config.state_dir;
+    let token = loaded.config.site.token.as_ref().context("this machine has no site token, or it cannot be read")?;
+    let dropped = site_keys::drop_former_keys(state_dir, token)
+        .with_context(|| format!("cannot save the site key in {}", state_dir.display()))?;
+    Ok(match dropped {
+        0 => "This node has no former site keys.\n".to_owned(),
+        _ => {
+            format!("The former site keys are deleted. If the node is running, restart it: {}\n", restart_hint(loaded))
+        }
+    })
 }
 
 /// Returns the running node's address and the commands that other machines use to connect to it. Returns `None` if no

@@ -11,5 +11,6 @@ pub mod identity;
 pub mod links;
 mod packet_filter;
 pub mod site;
+pub mod site_keys;
 pub mod source;
 pub mod transfer;

@@ -21,6 +21,7 @@ use super::site_reports::SiteReports;
 use crate::cluster::discovery::{DiscoveryOptions, own_addresses};
 use crate::cluster::identity::{self, Identity};
 use crate::cluster::site::{Profile, Site};
+use crate::cluster::site_keys::SiteKeys;
 use crate::config::{self, Config};
 use crate::fault::Fault;
 use crate::fetch::{Options, Services};
@@ -50,6 +51,7 @@ pub(super) struct Components {
     pub(super) countme: CountmeReporter,
     pub(super) proxy: Proxy,
     pub(super) identity: Identity,
+    pub(super) site_keys: SiteKeys,
     pub(super) site: Site,
     pub(super) drain: DrainState,
     pub(super) departed: DepartedNodes,
@@ -75,7 +77,7 @@ impl Components {
             )
         })?;
         warn_if_service_cache(&config.cache_dir);
-        let identity = load_identity(&mut config)?;
+        let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
         let profile = Profile { name: config.name.clone(), listen, copies_max: copies_max.into() };
         let site = Site::open(&identity, profile, &clock);
@@ -130,6 +132,7 @@ impl Components {
             countme,
             proxy,
             identity,
+            site_keys,
             site,
             drain: DrainState::default(),
             departed: DepartedNodes::default(),
@@ -250,7 +253,7 @@ fn warn_if_service_cache(dir: &Path) {
 }
 
 /// Loads this node's identity for the site of its token. Without a token, it generates one, which creates a new site.
-fn load_identity(config: &mut Config) -> anyhow::Result<Identity> {
+fn load_identity(config: &mut Config) -> anyhow::Result<(Identity, SiteKeys)> {
     let token = match &config.site.token {
         Some(token) => token.clone(),
         None => {
@@ -259,5 +262,5 @@ fn load_identity(config: &mut Config) -> anyhow::Result<Identity> {
             config.site.token.insert(token).clone()
         }
     };
-    Identity::load(&config.state_dir, &token)
+    Ok((Identity::load(&config.state_dir, &token)?, SiteKeys::load(&config.state_dir, &token)))
 }

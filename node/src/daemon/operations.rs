@@ -10,6 +10,7 @@ use http::{HeaderMap, HeaderValue, Method, Uri};
 use imirror_protocol::NodeId;
 
 use super::{Components, peers};
+use crate::cluster::site_keys::SiteKeys;
 use crate::content::{KeyHash, Url};
 use crate::family::package_name;
 use crate::fault::{Cause, Fault};
@@ -19,6 +20,7 @@ use crate::proxy::target::{Target, parse_target, unknown_path};
 use crate::repository::Repository;
 use crate::repository::metalink::Version;
 use crate::server::events::Events;
+use crate::server::lists::{SiteNode, SiteNodes};
 use crate::server::pages::Operations;
 use crate::squid::store_id;
 use crate::store::{Entry, VerifyReport};
@@ -143,6 +145,24 @@ impl Operations for Components {
 
     fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>> {
         self.client_addresses(self.site.nodes_for_new_client(client))
+    }
+
+    fn site_nodes(&self) -> SiteNodes {
+        let node = |(node, address): (NodeId, Option<SocketAddr>)| SiteNode {
+            id: node.to_string(),
+            name: self.site.name_of(node),
+            addresses: address.into_iter().collect(),
+            zone: String::new(),
+            weight: 1,
+            signs: true,
+        };
+        let mut nodes: Vec<SiteNode> = self.site.nodes_by_load(0).into_iter().map(node).collect();
+        nodes.sort_by(|one, other| one.id.cmp(&other.id));
+        SiteNodes { own_id: self.site.own().to_string(), nodes }
+    }
+
+    fn site_keys(&self) -> &SiteKeys {
+        &self.site_keys
     }
 
     fn reaches<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool> {

@@ -190,7 +190,8 @@ fn tunnel(uri: &Uri) -> Result<Target, Fault> {
 /// Returns whether a page is meant for programs such as clients, load balancers and Prometheus. All other pages under
 /// `/-/` describe the site and must be protected against DNS rebinding.
 fn is_machine_endpoint(path: &str) -> bool {
-    const PAGES: [&str; 6] = ["/-/health", "/-/metrics", "/-/clients", "/-/proxy.pac", "/-/setup", "/-/setup.sh"];
+    const PAGES: [&str; 7] =
+        ["/-/nodes", "/-/health", "/-/metrics", "/-/clients", "/-/proxy.pac", "/-/setup", "/-/setup.sh"];
     const DIRS: [&str; 5] = ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
     let path = path.split('?').next().unwrap_or_default();
     PAGES.contains(&path) || DIRS.iter().any(|dir| path.starts_with(dir))

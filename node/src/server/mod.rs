@@ -10,7 +10,7 @@ pub mod events;
 mod fast_path;
 pub mod front;
 mod head_timer;
-mod lists;
+pub mod lists;
 mod meter;
 pub mod page;
 pub mod pages;

@@ -14,7 +14,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 use super::binary;
 use super::events::Events;
+use super::lists::SiteNodes;
 use super::page::{self, View};
+use crate::cluster::site_keys::SiteKeys;
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
@@ -24,6 +26,7 @@ use crate::telemetry::history::{Series, Span, TrafficTotals};
 use crate::telemetry::status::{
     DrainProgress, Explanation, Health, ImportProgress, Lookup, Prefetch, PurgeSummary, Status, VerifyProgress,
 };
+use imirror_common::site_key::SiteKey;
 
 /// The node operations that the web UI and the API use.
 pub trait Operations: Send + Sync {
@@ -46,6 +49,14 @@ pub trait Operations: Send + Sync {
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>>;
     /// Like `nodes`, but the order is stable while the site is unchanged, and spreads clients evenly over the nodes.
     fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>>;
+    /// Returns the nodes that clients may use, for the signed node list.
+    fn site_nodes(&self) -> SiteNodes;
+    /// Returns the keys that sign the node list.
+    fn site_keys(&self) -> &SiteKeys;
+    /// Returns the public key that clients pin.
+    fn site_key(&self) -> SiteKey {
+        self.site_keys().current.public_key()
+    }
     /// Returns whether this node can reach the URL's host.
     fn reaches<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool>;
     /// Returns the repository for the mirror list at this URL, loading its mirrors if possible.
@@ -318,6 +329,13 @@ pub(super) mod tests {
         }
         fn nodes_for_new_client(&self, _: u64) -> Vec<Option<SocketAddr>> {
             vec![None]
+        }
+        fn site_nodes(&self) -> SiteNodes {
+            SiteNodes::default()
+        }
+        fn site_keys(&self) -> &SiteKeys {
+            static KEYS: std::sync::OnceLock<SiteKeys> = std::sync::OnceLock::new();
+            KEYS.get_or_init(|| SiteKeys::of(&imirror_protocol::token::Token::from_entropy([1; 20])))
         }
         fn reaches<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, bool> {
             Box::pin(std::future::ready(true))

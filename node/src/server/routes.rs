@@ -125,6 +125,9 @@ impl ClientService {
         let requester = Requester { address: client.address, local: client.local, host };
         let reads = method == Method::GET || method == Method::HEAD;
         let (page, live) = if let Some(list) = NodeListKind::from_path(path) {
+            if let Some(setup) = list.client_setup(headers) {
+                self.telemetry.record_client_setup(self.clock.now(), client.address, setup);
+            }
             (lists::respond(list, method, &requester, &*self.operations, &self.repos).await?, None)
         } else if let Some(asset) = assets::respond(path, headers).filter(|_| reads) {
             (asset, None)

@@ -27,6 +27,7 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use counter::{Counter, LabelCounter, Metric};
 use failures::RecentFailures;
+pub use savings::ClientSetup;
 use savings::Savings;
 use status::{Client, Failure, RefusedClient, ServerSavings};
 
@@ -238,6 +239,11 @@ impl Telemetry {
         // Do not list a server for a failed or denied request, because its name may be a typo.
         let server = server.filter(|_| !matches!(outcome, Outcome::Error | Outcome::Denied));
         self.savings.add(now, client, server, bytes, saved);
+    }
+
+    /// Records how a client chooses its node.
+    pub fn record_client_setup(&self, now: Timestamp, client: IpAddr, setup: ClientSetup) {
+        self.savings.record_setup(now, client, setup);
     }
 
     /// Records that a client was refused because the configuration does not allow its address.

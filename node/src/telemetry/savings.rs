@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -18,6 +19,19 @@ const SERVERS_SHOWN: usize = 20;
 /// The maximum number of clients in a report. The same limit applies separately to refused clients.
 const CLIENTS_SHOWN: usize = 200;
 
+/// A client that follows the site also sends the probe of a fixed list in some situations. Such a probe is ignored for
+/// this long after a request for the signed list.
+const PROBE_IGNORED_FOR: Duration = Duration::from_secs(3600);
+
+/// How a client chooses its node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientSetup {
+    /// True if the client requests the signed node list, and false if it has a fixed list.
+    pub follows_site: bool,
+    /// The version of the client's binary, if it has one.
+    pub version: Option<String>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Savings(Mutex<Tables>);
 
@@ -26,6 +40,8 @@ struct Tables {
     clients: HashMap<IpAddr, (UsageTotals, Timestamp)>,
     servers: HashMap<Box<str>, UsageTotals>,
     refused: HashMap<IpAddr, (UsageTotals, Timestamp)>,
+    /// This is separate from `clients`, because a client also probes nodes from which it downloads nothing.
+    setups: HashMap<IpAddr, (ClientSetup, Timestamp)>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -46,7 +62,7 @@ impl Weight for UsageTotals {
     }
 }
 
-impl Weight for (UsageTotals, Timestamp) {
+impl<T> Weight for (T, Timestamp) {
     fn weight(&self) -> u64 {
         self.1.0
     }
@@ -79,16 +95,30 @@ impl Savings {
         trim_table(refused);
     }
 
+    pub(super) fn record_setup(&self, now: Timestamp, client: IpAddr, setup: ClientSetup) {
+        let setups = &mut self.0.lock().setups;
+        let is_following =
+            setups.get(&client).is_some_and(|(known, at)| known.follows_site && now.since(*at) < PROBE_IGNORED_FOR);
+        if setup.version.is_some() || !is_following {
+            setups.insert(client, (setup, now));
+            trim_table(setups);
+        }
+    }
+
     /// Returns the known clients, most recently seen first.
     pub(super) fn clients(&self) -> Vec<Client> {
+        let tables = self.0.lock();
+        let setup = |client: &IpAddr| tables.setups.get(client).map(|(setup, _)| setup);
         let client = |client: &IpAddr, (sums, last): &(UsageTotals, Timestamp)| Client {
             name: client.to_string(),
             requests: sums.requests,
             bytes: sums.bytes,
             bytes_saved: sums.saved,
             last_seen: *last,
+            follows_site: setup(client).map(|setup| setup.follows_site),
+            client_version: setup(client).and_then(|setup| setup.version.clone()),
         };
-        top_entries(&self.0.lock().clients, CLIENTS_SHOWN, client)
+        top_entries(&tables.clients, CLIENTS_SHOWN, client)
     }
 
     pub(super) fn refused(&self) -> Vec<RefusedClient> {
@@ -123,6 +153,10 @@ impl Savings {
             let (sums, last) = tables.clients.entry(address).or_default();
             sums.add(UsageTotals { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
             *last = client.last_seen.max(*last);
+            if let Some(follows_site) = client.follows_site {
+                let setup = ClientSetup { follows_site, version: client.client_version };
+                tables.setups.entry(address).or_insert((setup, client.last_seen));
+            }
         }
         trim_table(&mut tables.clients);
     }
@@ -184,6 +218,20 @@ mod tests {
         assert!(
             tables.clients.len() <= NAMES_MAX && tables.servers.len() <= NAMES_MAX && tables.refused.len() <= NAMES_MAX
         );
+    }
+
+    #[test]
+    fn following_client_is_reported_as_fixed_only_after_it_stops_requesting_the_list() {
+        let savings = Savings::default();
+        let request = |seconds: u64, follows_site: bool| {
+            let version = follows_site.then(|| "1.2".to_owned());
+            savings.record_setup(Timestamp(seconds * 1000), client(7), ClientSetup { follows_site, version });
+            savings.clients().pop().map(|client| (client.follows_site, client.client_version))
+        };
+        assert_eq!(request(1, false), None);
+        savings.add(Timestamp(1000), client(7), None, 10, 5);
+        let (follows, fixed) = (Some((Some(true), Some("1.2".to_owned()))), Some((Some(false), None)));
+        assert_eq!([request(2, true), request(3, false), request(4000, false)], [follows.clone(), follows, fixed]);
     }
 
     #[test]

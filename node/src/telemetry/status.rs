@@ -197,7 +197,7 @@ pub struct ServerSavings {
 }
 
 /// The statistics for a machine that downloads through this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Client {
     /// The client's IP address.
     pub name: String,
@@ -206,6 +206,13 @@ pub struct Client {
     pub bytes_saved: u64,
     #[serde(default, with = "rfc3339")]
     pub last_seen: Timestamp,
+    /// True if the client follows the site, and false if it has a fixed list of nodes. `None` if it does neither, for
+    /// example because its proxy was configured manually.
+    #[serde(default)]
+    pub follows_site: Option<bool>,
+    /// The version of the client's `imirror` binary, if it has one.
+    #[serde(default)]
+    pub client_version: Option<String>,
 }
 
 /// A client that was refused because its network is not allowed.

@@ -1,14 +1,17 @@
 //! Serves lists of the nodes that are up, so that clients can fail over: `/-/mirrorlist/PATH`, `/-/metalink/PATH`,
 //! `/-/mirrors/PATH.txt` and `/-/proxy.pac`. PATH is the repository's path on a node: `NAME`, `HOST/PATH` or
-//! `HTTPS///HOST/PATH`.
+//! `HTTPS///HOST/PATH`. Clients that follow the site request `/-/nodes`, which is signed.
 
 mod render;
+mod signed;
 
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
+use http::header::USER_AGENT;
 use http::uri::Uri;
 use http::{HeaderMap, Method, Response, StatusCode};
+use imirror_common::node_list;
 
 use super::pages::{Operations, method_not_allowed, text};
 use crate::content::Url;
@@ -17,6 +20,12 @@ use crate::fault::Fault;
 use crate::proxy::target::{Target, parse_target, unknown_path};
 use crate::repository::KnownRepositories;
 use crate::repository::metalink::{ROOT, Root};
+use crate::telemetry::ClientSetup;
+
+pub use signed::{SiteNode, SiteNodes};
+
+/// The maximum length of a client version that is recorded.
+const MAX_VERSION_BYTES: usize = 32;
 
 /// The requested list type and its PATH, without leading or trailing slashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +35,8 @@ pub(super) enum NodeListKind<'a> {
     AptMirrors(&'a str),
     /// The optional URL is a destination that the node must be able to reach.
     ProxyPac(Option<&'a str>),
+    /// The signed list, with the query string of the request.
+    Signed(&'a str),
 }
 
 /// The requesting client and how it reached this node.
@@ -38,9 +49,12 @@ pub(super) struct Requester<'a> {
 }
 
 impl<'a> NodeListKind<'a> {
-    /// Parses the path of a list. Except for `proxy.pac`, the query is ignored; dnf adds one to count its users.
+    /// Parses the path of a list. The query of a mirror list is ignored; dnf adds one to count its users.
     pub(super) fn from_path(path: &'a str) -> Option<Self> {
         let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
+        if path == node_list::PATH {
+            return Some(Self::Signed(query.unwrap_or_default()));
+        }
         let path = path.strip_prefix("/-/")?;
         if path == "proxy.pac" {
             return Some(Self::ProxyPac(query));
@@ -52,6 +66,22 @@ impl<'a> NodeListKind<'a> {
             "mirrors" => Some(Self::AptMirrors(path.strip_suffix(".txt")?.trim_matches('/'))),
             _ => None,
         }
+    }
+
+    /// Returns what a request for this list reveals about the client's setup. A client with a fixed list probes its
+    /// nodes by requesting `proxy.pac`.
+    pub(super) fn client_setup(self, headers: &HeaderMap) -> Option<ClientSetup> {
+        let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+        let version = agent.and_then(|agent| agent.strip_prefix(node_list::USER_AGENT_PREFIX)).filter(|version| {
+            version.len() <= MAX_VERSION_BYTES
+                && version.bytes().all(|b| b.is_ascii_alphanumeric() || b".-+~".contains(&b))
+        });
+        let follows_site = match self {
+            Self::Signed(_) if version.is_some() => true,
+            Self::ProxyPac(None) => false,
+            _ => return None,
+        };
+        Some(ClientSetup { follows_site, version: version.map(str::to_owned) })
     }
 }
 
@@ -74,17 +104,18 @@ pub(super) async fn respond(
         // Use 502, because wget retries a 504 for several minutes.
         return Ok(text(StatusCode::BAD_GATEWAY, "text/plain", why));
     }
-    let nodes = operations.nodes(requester.number());
-    let nodes = render::reachable_nodes(&nodes, &requester.own_name(), requester.address);
+    let nodes =
+        || render::reachable_nodes(&operations.nodes(requester.number()), &requester.own_name(), requester.address);
     let (kind, body) = match list {
-        NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes)),
+        NodeListKind::Signed(query) => ("text/plain; charset=utf-8", signed::render(query, requester, operations)?),
+        NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes())),
         NodeListKind::Mirrorlist(path) => {
             MirroredPath::of(path, repos)?;
-            ("text/plain; charset=utf-8", render::mirrorlist(&nodes, path))
+            ("text/plain; charset=utf-8", render::mirrorlist(&nodes(), path))
         }
         NodeListKind::AptMirrors(path) => {
             let place = MirroredPath::of(path, repos)?;
-            ("text/plain; charset=utf-8", render::apt_mirrors(&nodes, path, &place.upstreams))
+            ("text/plain; charset=utf-8", render::apt_mirrors(&nodes(), path, &place.upstreams))
         }
         NodeListKind::Metalink(path) => {
             let path = file(path, repos)?;
@@ -97,7 +128,7 @@ pub(super) async fn respond(
                 Some(permitted) => Some(permitted),
                 None => operations.version(&place.key).await.map(|current| Root { current, older: Vec::new() }.into()),
             };
-            ("application/metalink+xml", render::metalink(&nodes, &path, &place.upstreams, root.as_deref()))
+            ("application/metalink+xml", render::metalink(&nodes(), &path, &place.upstreams, root.as_deref()))
         }
     };
     Ok(text(StatusCode::OK, kind, body))

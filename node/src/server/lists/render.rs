@@ -27,10 +27,16 @@ pub(super) fn reachable_nodes(nodes: &[Option<SocketAddr>], own: &str, client: I
 /// Returns whether another node is listed last, and its list entry. Returns `None` if the client cannot reach the
 /// address.
 fn peer_entry(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
+    let address = reachable_address(address, client)?;
+    Some((client.is_ipv6() && address.is_ipv4(), address.to_string()))
+}
+
+/// Returns another node's address in its canonical form, or `None` if the client cannot reach it.
+pub(super) fn reachable_address(address: SocketAddr, client: IpAddr) -> Option<SocketAddr> {
     let ip = address.ip().to_canonical();
     let is_on_one_link = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let is_out_of_reach = ip.is_loopback() || ip.is_unspecified() || is_on_one_link || client.is_ipv4() && ip.is_ipv6();
-    (!is_out_of_reach).then(|| (client.is_ipv6() && ip.is_ipv4(), SocketAddr::new(ip, address.port()).to_string()))
+    (!is_out_of_reach).then(|| SocketAddr::new(ip, address.port()))
 }
 
 /// Renders a `mirrorlist=` file for dnf and zypper, with one base URL per node. `path` has no leading slash.

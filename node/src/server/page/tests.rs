@@ -20,7 +20,14 @@ fn the_page_shows_what_there_is() {
     status.popular.push(PopularPackage { name: "vlc".into(), demand: 4.5, copies: 2 });
     let last_seen = status.node.started;
     let name = "192.0.2.7".into();
-    status.clients.push(Client { name, requests: 3, bytes: 1 << 20, bytes_saved: 1 << 19, last_seen });
+    status.clients.push(Client {
+        name,
+        requests: 3,
+        bytes: 1 << 20,
+        bytes_saved: 1 << 19,
+        last_seen,
+        ..Client::default()
+    });
     status.refused.push(RefusedClient { name: "198.51.100.7".into(), times: 2, last_seen });
     status.permit = "allow = [\"private\", \"198.51.100.7\"]".into();
     status.repos[0].roots[0].made = Some(NOW.unix_seconds() - 5 * 3600);

@@ -150,6 +150,9 @@ impl Status {
             sum.requests = sum.requests.saturating_add(client.requests);
             sum.bytes = sum.bytes.saturating_add(client.bytes);
             sum.bytes_saved = sum.bytes_saved.saturating_add(client.bytes_saved);
+            if client.follows_site.is_some() && (sum.follows_site.is_none() || client.last_seen > sum.last_seen) {
+                (sum.follows_site, sum.client_version) = (client.follows_site, client.client_version.clone());
+            }
             if client.last_seen > sum.last_seen {
                 (*last, sum.last_seen) = (node, client.last_seen);
             }

@@ -1,0 +1,41 @@
+//! Chooses from a fixed list: the first node that responds. Such nodes are not authenticated.
+
+use super::probes::Probes;
+use super::transport::{HostPort, Response, Transport};
+use super::{Choice, Route, TIMEOUT};
+
+/// Nodes of all versions serve this path, even when their disk is full.
+const PROBE_PATH: &str = "/-/proxy.pac";
+
+pub(super) fn choose(transport: &mut impl Transport, nodes: &[HostPort], except: &[String]) -> Choice {
+    let nodes: Vec<&HostPort> = nodes.iter().filter(|node| !except.contains(&node.to_string())).collect();
+    let mut probes = Probes::new(Some(PROBE_PATH.to_owned()));
+    for node in &nodes {
+        probes.start_named(transport, node);
+    }
+    let chosen = loop {
+        let has_responded = |node: &HostPort| probes.named(node).any(|probe| probe.response().is_some());
+        let can_respond = |node: &HostPort| probes.now < TIMEOUT && probes.is_pending_for(node);
+        match nodes.iter().find(|node| has_responded(node) || can_respond(node)) {
+            Some(node) if !has_responded(node) => probes.wait(transport, TIMEOUT, check_response),
+            chosen => break chosen,
+        }
+    };
+    let (route, reason) = match chosen {
+        Some(node) => {
+            (Route::Node(node.to_string()), format!("Using {node}, the first node of the fixed list that responds."))
+        }
+        None => (Route::NoNode, "Downloads bypass the cache, because no node of the fixed list responds.".to_owned()),
+    };
+    let details = probes.all.iter().map(|probe| probe.explain(|()| "responded".to_owned()));
+    Choice { route, explanation: [reason].into_iter().chain(details).collect() }
+}
+
+/// Checks the body too, because on another network the address may belong to a server that accepts any request.
+fn check_response(response: Response) -> Result<(), String> {
+    match response.status {
+        200 if String::from_utf8_lossy(&response.body).contains("FindProxyForURL") => Ok(()),
+        200 => Err("not an imirror node".to_owned()),
+        status => Err(format!("responded with status {status}")),
+    }
+}

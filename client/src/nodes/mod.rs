@@ -1,0 +1,115 @@
+//! Finds, authenticates and chooses the node that this machine uses.
+//!
+//! A machine either follows a site, whose key it has pinned (`source.rs`), or has a fixed list of nodes (`fixed.rs`).
+//! To follow a site, `search.rs` requests the signed node list from the nodes in `state.rs`, and `decision.rs` says
+//! what to do next after each response. All network access goes through the trait in `transport.rs`, so the tests run
+//! in virtual time. There is no async runtime, because a package manager waits for the choice at every run.
+
+mod command;
+mod current;
+mod decision;
+mod fixed;
+mod mdns;
+mod network;
+mod order;
+mod probes;
+mod search;
+mod sockets;
+mod source;
+mod state;
+mod transport;
+
+use std::time::{Duration, SystemTime};
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::rand::SystemRandom;
+
+pub use command::Command;
+pub use current::CurrentNode;
+pub use source::Source;
+
+use sockets::Sockets;
+use source::{Pin, Settings};
+use state::StateFiles;
+
+/// The longest wait for the nodes. It allows for one lost SYN, which Linux repeats after a second, and leaves time to
+/// start a direct download within two seconds.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// What the caller is about to download.
+#[derive(Debug, Clone, Default)]
+pub struct Query {
+    /// The URL of the upstream server. If that server is much nearer than any node, no node is chosen.
+    pub server: Option<String>,
+    /// The `HOST:PORT` of nodes that have just failed.
+    pub except: Vec<String>,
+}
+
+/// Where downloads go.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Route {
+    /// Through the node at this `HOST:PORT`, which has just responded.
+    Node(String),
+    /// Directly to upstream, because no node responds.
+    NoNode,
+    /// Directly to upstream, because the server is much nearer than any node.
+    ServerIsNearer,
+}
+
+/// The result of [`choose`].
+#[derive(Debug, Clone)]
+pub struct Choice {
+    pub route: Route,
+    /// Lines for the user: the reason for the route, and then what happened at each address.
+    pub explanation: Vec<String>,
+}
+
+impl Choice {
+    /// Returns the `HOST:PORT` of the chosen node, or `None` if downloads bypass the cache.
+    pub fn node(&self) -> Option<&str> {
+        match &self.route {
+            Route::Node(node) => Some(node),
+            Route::NoNode | Route::ServerIsNearer => None,
+        }
+    }
+}
+
+/// Chooses a node. Blocks for a few milliseconds on a LAN, and for less than two seconds in any case.
+pub fn choose(source: &Source, query: &Query) -> Choice {
+    try_choose(source, query).unwrap_or_else(|error| Choice {
+        route: Route::NoNode,
+        explanation: vec![format!("Downloads bypass the cache: {error:#}")],
+    })
+}
+
+fn try_choose(source: &Source, query: &Query) -> anyhow::Result<Choice> {
+    match source.read()? {
+        Settings::Fixed(nodes) => Ok(fixed::choose(&mut Sockets::new(), &nodes, &query.except)),
+        Settings::Site(pin, files) => follow(&pin, &files, query),
+    }
+}
+
+fn follow(pin: &Pin, files: &StateFiles, query: &Query) -> anyhow::Result<Choice> {
+    let before = files.load(pin.key);
+    let mut state = before.clone();
+    let choice = search::choose(&mut Sockets::new(), pin, &mut state, query, new_nonce()?, unix_time());
+    if state != before {
+        files.save(&state, state.key != before.key);
+    }
+    Ok(choice)
+}
+
+fn new_nonce() -> anyhow::Result<String> {
+    let bytes = ring::rand::generate::<[u8; 16]>(&SystemRandom::new())
+        .map_err(|_| anyhow::anyhow!("cannot get random numbers from the operating system"))?;
+    Ok(URL_SAFE_NO_PAD.encode(bytes.expose()))
+}
+
+#[expect(clippy::disallowed_methods, reason = "the decisions receive the time as an argument")]
+fn unix_time() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_secs())
+}
+
+#[cfg(test)]
+mod tests;

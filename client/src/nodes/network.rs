@@ -1,0 +1,112 @@
+//! Recognises the network that this machine is on.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+
+use if_addrs::{IfAddr, Interface};
+use ipnet::IpNet;
+use sha2::{Digest, Sha256};
+
+/// This machine's place in the network.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Network {
+    /// This machine's addresses with their prefix lengths, except those of tunnels.
+    pub(super) addresses: Vec<IpNet>,
+    /// The names of the point-to-point interfaces. Starting a VPN makes other nodes reachable.
+    pub(super) tunnels: Vec<String>,
+    /// The hardware address of the default gateway, which distinguishes networks that use the same subnet.
+    pub(super) gateway: Option<String>,
+    /// A number that differs between machines and changes at each boot.
+    pub(super) boot_id: u64,
+}
+
+impl Network {
+    pub(super) fn detect() -> Self {
+        let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+        interfaces.retain(|interface| !interface.is_link_local());
+        let (tunnels, others): (Vec<_>, Vec<_>) = interfaces.into_iter().partition(Interface::is_p2p);
+        let address = |interface: &Interface| match &interface.addr {
+            IfAddr::V4(address) => IpNet::new(address.ip.into(), address.prefixlen).ok(),
+            IfAddr::V6(address) => IpNet::new(address.ip.into(), address.prefixlen).ok(),
+        };
+        Self {
+            addresses: others.iter().filter_map(address).collect(),
+            tunnels: tunnels.into_iter().map(|interface| interface.name).collect(),
+            gateway: None,
+            boot_id: hash(&read("/proc/sys/kernel/random/boot_id")),
+        }
+    }
+
+    /// Looks up the gateway unless it is known. The kernel learns its hardware address only when a packet is sent.
+    pub(super) fn detect_gateway(&mut self) {
+        if self.gateway.is_none() {
+            self.gateway = gateway_hardware_address(&read("/proc/net/route"), &read("/proc/net/arp"));
+        }
+    }
+
+    /// Returns a name for the network that is the same at each visit.
+    pub(super) fn id(&self) -> String {
+        // IPv6 prefixes often change daily, so they are used only if there is nothing better.
+        let addresses = self.addresses.iter().filter(|address| address.addr().is_ipv4() || self.gateway.is_none());
+        let subnets = addresses.map(|address| address.trunc().to_string());
+        let mut facts: Vec<String> = subnets.chain(self.tunnels.clone()).chain(self.gateway.clone()).collect();
+        facts.sort();
+        facts.dedup();
+        format!("{:016x}", hash(&facts.join(" ")))
+    }
+
+    /// Returns whether `ip` is in one of this machine's subnets.
+    pub(super) fn is_on_link(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|address| address.contains(&ip))
+    }
+
+    /// Returns whether `ip` belongs to this machine.
+    pub(super) fn is_own(&self, ip: IpAddr) -> bool {
+        ip.is_loopback() || self.addresses.iter().any(|address| address.addr() == ip)
+    }
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+fn hash(text: &str) -> u64 {
+    Sha256::digest(text).iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+/// Finds the first default gateway in the kernel's IPv4 routing table that has an entry in the ARP table.
+fn gateway_hardware_address(routes: &str, neighbours: &str) -> Option<String> {
+    let mut gateways = routes.lines().filter_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, "00000000", gateway, ..] => Some(Ipv4Addr::from(u32::from_str_radix(gateway, 16).ok()?.to_ne_bytes())),
+        _ => None,
+    });
+    gateways.find_map(|gateway| {
+        neighbours.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [ip, _, flags, hardware, ..] if ip.parse() == Ok(gateway) && flags != "0x0" => Some(hardware.to_owned()),
+            _ => None,
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gateway_is_known_once_its_arp_entry_is_complete() {
+        let gateway = u32::from_ne_bytes([192, 0, 2, 1]);
+        let routes = format!("Iface Destination Gateway\ntun0 00000000 00000000 1\neth0 00000000 {gateway:08X} 3\n");
+        let found = |flags| gateway_hardware_address(&routes, &format!("192.0.2.1 0x1 {flags} 02:00:00:00:00:01 *"));
+        assert_eq!((found("0x0"), found("0x2")), (None, Some("02:00:00:00:00:01".into())));
+    }
+
+    #[test]
+    fn network_id_depends_on_the_gateway_and_not_on_the_lease() {
+        let id = |address: &str, gateway: &str| {
+            let addresses = vec![address.parse().unwrap()];
+            Network { addresses, gateway: Some(gateway.into()), ..Network::default() }.id()
+        };
+        assert_eq!(id("192.0.2.7/24", "a"), id("192.0.2.8/24", "a"));
+        assert_ne!(id("192.0.2.7/24", "a"), id("192.0.2.7/24", "b"));
+    }
+}

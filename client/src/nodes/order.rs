@@ -1,0 +1,64 @@
+//! Spreads clients over nodes in proportion to the nodes' weights, without any coordination.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use imirror_common::node_list::ListedNode;
+
+/// The fractional parts of the golden ratio and of the square root of two, times 2^64. Consecutive multiples of either
+/// are spread evenly, so that even a few clients with consecutive addresses are divided fairly.
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+const ROOT_OF_TWO: u64 = 0x6a09_e667_f3bc_c909;
+
+/// Returns a client's position, a fraction of 2^64. It depends on nothing that an image of the machine contains.
+///
+/// `local` is the client's own address, and `seen` is the address that nodes see. Behind NAT, many virtual machines can
+/// have the same pair of addresses, so `boot_id` is used too.
+pub(super) fn client_position(local: IpAddr, seen: IpAddr, boot_id: u64) -> u64 {
+    let behind_nat = if local == seen { 0 } else { number(seen).wrapping_mul(ROOT_OF_TWO).wrapping_add(boot_id) };
+    number(local).wrapping_mul(GOLDEN_RATIO).wrapping_add(behind_nat)
+}
+
+fn number(ip: IpAddr) -> u64 {
+    match ip {
+        IpAddr::V4(ip) => ip.to_bits().into(),
+        IpAddr::V6(ip) => (ip.to_bits() ^ (ip.to_bits() >> 64)) as u64,
+    }
+}
+
+/// Orders `nodes` for the client at `position`. Each place in the order is shared out by weight, so the clients of a
+/// failed node spread over all the others.
+pub(super) fn by_weight(mut nodes: Vec<&ListedNode>, mut position: u64) -> Vec<&ListedNode> {
+    let weight = |node: &ListedNode| u128::from(node.weight.max(1));
+    let mut ordered = Vec::with_capacity(nodes.len());
+    while !nodes.is_empty() {
+        let mut offset = u128::from(position) * nodes.iter().map(|node| weight(node)).sum::<u128>();
+        let mut index = 0;
+        while offset >= weight(nodes[index]) << 64 {
+            offset -= weight(nodes[index]) << 64;
+            index += 1;
+        }
+        // The client's position within this node's share is its position among the remaining nodes.
+        position = (offset / weight(nodes[index])) as u64;
+        ordered.push(nodes.remove(index));
+    }
+    ordered
+}
+
+/// Groups `nodes` by zone, and orders each zone with [`by_weight`].
+pub(super) fn by_zone(nodes: &[ListedNode], position: u64) -> Vec<Vec<&ListedNode>> {
+    let mut zones: BTreeMap<_, Vec<&ListedNode>> = BTreeMap::new();
+    for node in nodes {
+        zones.entry(&node.zone).or_default().push(node);
+    }
+    zones.into_values().map(|zone| by_weight(zone, position)).collect()
+}
+
+/// Returns a measure of how much two addresses differ. Addresses in one building usually share a long prefix.
+pub(super) fn address_difference(one: IpAddr, other: IpAddr) -> u128 {
+    let bits = |ip| match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    };
+    bits(one) ^ bits(other)
+}

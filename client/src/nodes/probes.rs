@@ -1,0 +1,151 @@
+//! Sends the same request to many addresses at once, and records how far each has got.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::transport::{Connection, Event, HostPort, Response, Transport};
+
+/// The maximum number of addresses that one run contacts.
+const MAX_PROBES: usize = 96;
+/// The maximum number of addresses that are accepted from mDNS responses.
+const MAX_ANNOUNCEMENTS: usize = 32;
+
+/// One request to one address. `T` is the meaning of a valid response.
+pub(super) struct Probe<T> {
+    pub(super) address: SocketAddr,
+    /// The configured nodes that have this address.
+    pub(super) names: Vec<HostPort>,
+    pub(super) started: Duration,
+    /// When the connection was established, and its properties.
+    pub(super) connected: Option<(Duration, Connection)>,
+    /// The response or the reason for the failure, once the request has ended.
+    pub(super) outcome: Option<Result<T, String>>,
+}
+
+pub(super) struct Probes<T> {
+    target: Option<String>,
+    pub(super) all: Vec<Probe<T>>,
+    /// The names that are being resolved.
+    resolving: Vec<HostPort>,
+    announcements: usize,
+    /// The time up to which all events are recorded.
+    pub(super) now: Duration,
+}
+
+impl<T> Probe<T> {
+    pub(super) fn response(&self) -> Option<&T> {
+        self.outcome.as_ref()?.as_ref().ok()
+    }
+
+    /// Describes the probe for the user. `describe` does so for a valid response.
+    pub(super) fn explain(&self, describe: impl FnOnce(&T) -> String) -> String {
+        let outcome = match &self.outcome {
+            Some(Ok(response)) => describe(response),
+            Some(Err(error)) => error.clone(),
+            None => "had not responded yet".to_owned(),
+        };
+        let round_trip = self.connected.map(|(_, connection)| format!(" ({})", milliseconds(connection.round_trip)));
+        format!("  {}{}: {outcome}", self.address, round_trip.unwrap_or_default())
+    }
+}
+
+impl<T> Probes<T> {
+    /// Prepares to request `target`. Without a target, the probes only connect.
+    pub(super) fn new(target: Option<String>) -> Self {
+        Self { target, all: Vec::new(), resolving: Vec::new(), announcements: 0, now: Duration::ZERO }
+    }
+
+    pub(super) fn get(&self, address: SocketAddr) -> Option<&Probe<T>> {
+        self.all.iter().find(|probe| probe.address == address)
+    }
+
+    /// Returns whether [`Self::start`] would contact `address`.
+    pub(super) fn can_start(&self, address: SocketAddr) -> bool {
+        self.all.len() < MAX_PROBES && self.get(address).is_none()
+    }
+
+    pub(super) fn start(&mut self, transport: &mut impl Transport, address: SocketAddr) {
+        if self.can_start(address) {
+            let started = transport.now();
+            transport.connect(address, self.target.as_deref());
+            self.all.push(Probe { address, names: Vec::new(), started, connected: None, outcome: None });
+        }
+    }
+
+    /// Contacts all addresses of `name`.
+    pub(super) fn start_named(&mut self, transport: &mut impl Transport, name: &HostPort) {
+        match name.address() {
+            Some(address) => self.start_resolved(transport, name, &[address]),
+            None if self.resolving.contains(name) => {}
+            None => {
+                transport.resolve(name);
+                self.resolving.push(name.clone());
+            }
+        }
+    }
+
+    fn start_resolved(&mut self, transport: &mut impl Transport, name: &HostPort, addresses: &[SocketAddr]) {
+        for address in addresses {
+            self.start(transport, *address);
+            if let Some(probe) = self.get_mut(*address) {
+                probe.names.push(name.clone());
+            }
+        }
+    }
+
+    fn get_mut(&mut self, address: SocketAddr) -> Option<&mut Probe<T>> {
+        self.all.iter_mut().find(|probe| probe.address == address)
+    }
+
+    pub(super) fn named<'a>(&'a self, name: &'a HostPort) -> impl Iterator<Item = &'a Probe<T>> {
+        self.all.iter().filter(|probe| probe.names.contains(name))
+    }
+
+    /// Returns whether any lookup or request is still running.
+    pub(super) fn is_pending(&self) -> bool {
+        !self.resolving.is_empty() || self.all.iter().any(|probe| probe.outcome.is_none())
+    }
+
+    /// Returns whether a response from `name` can still arrive.
+    pub(super) fn is_pending_for(&self, name: &HostPort) -> bool {
+        self.resolving.contains(name) || self.named(name).any(|probe| probe.outcome.is_none())
+    }
+
+    /// Waits until something happens, at most until `deadline`. `interpret` validates each response.
+    pub(super) fn wait(
+        &mut self,
+        transport: &mut impl Transport,
+        deadline: Duration,
+        interpret: impl Fn(Response) -> Result<T, String>,
+    ) {
+        let (now, events) = transport.wait(deadline);
+        self.now = now;
+        for event in events {
+            match event {
+                Event::Resolved(name, addresses) if self.resolving.contains(&name) => {
+                    self.resolving.retain(|other| *other != name);
+                    self.start_resolved(transport, &name, &addresses);
+                }
+                Event::Connected(address, connection) => {
+                    if let Some(probe) = self.get_mut(address) {
+                        probe.connected = Some((probe.connected.map_or(now, |(since, _)| since), connection));
+                    }
+                }
+                Event::Finished(address, response) => {
+                    if let Some(probe) = self.get_mut(address) {
+                        probe.outcome = Some(response.and_then(&interpret));
+                    }
+                }
+                Event::Announced(address) if self.target.is_some() && self.announcements < MAX_ANNOUNCEMENTS => {
+                    self.announcements += usize::from(self.can_start(address));
+                    self.start(transport, address);
+                }
+                Event::Resolved(..) | Event::Announced(_) => {}
+            }
+        }
+    }
+}
+
+pub(super) fn milliseconds(time: Duration) -> String {
+    format!("{:.1} ms", time.as_secs_f64() * 1000.0)
+}

@@ -1,0 +1,216 @@
+//! Implements [`Transport`] with non-blocking sockets on one thread. Only name resolution needs further threads.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use imirror_common::node_list::{self, USER_AGENT_PREFIX};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::{Domain, Socket, Type};
+
+use super::mdns;
+use super::network::Network;
+use super::transport::{Connection, Event, HostPort, Response, Transport};
+
+/// The maximum size of a response with its headers.
+const MAX_RESPONSE_BYTES: usize = node_list::MAX_BYTES + 4096;
+/// The maximum number of addresses that are tried for one host name.
+const MAX_ADDRESSES_PER_NAME: usize = 4;
+
+pub(super) struct Sockets {
+    started: Instant,
+    network: Option<Network>,
+    operations: Vec<Operation>,
+    /// The events of operations that failed to start.
+    events: Vec<Event>,
+}
+
+enum Operation {
+    /// The resolver cannot be polled, so it runs on a thread, which closes the other end of `done` when it finishes.
+    Lookup {
+        name: HostPort,
+        done: UnixStream,
+        thread: JoinHandle<Vec<SocketAddr>>,
+    },
+    Connecting {
+        address: SocketAddr,
+        stream: TcpStream,
+        request: Option<String>,
+        started: Duration,
+    },
+    Reading {
+        address: SocketAddr,
+        stream: TcpStream,
+        received: Vec<u8>,
+    },
+    Multicast(UdpSocket),
+}
+
+impl Sockets {
+    #[expect(clippy::disallowed_methods, reason = "the tests replace the whole transport, including its clock")]
+    pub(super) fn new() -> Self {
+        Self { started: Instant::now(), network: None, operations: Vec::new(), events: Vec::new() }
+    }
+
+    /// Waits for at most `timeout`, and returns for each operation whether it can make progress.
+    fn poll(&self, timeout: Duration) -> Vec<bool> {
+        let mut descriptors: Vec<PollFd<'_>> = self.operations.iter().map(Operation::descriptor).collect();
+        // After an error, such as an interruption by a signal, nothing is ready and the caller waits again.
+        let _ = poll(&mut descriptors, Some(&Timespec::try_from(timeout).unwrap_or_default()));
+        descriptors.iter().map(|descriptor| !descriptor.revents().is_empty()).collect()
+    }
+}
+
+impl Transport for Sockets {
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn network(&mut self) -> &Network {
+        let network = self.network.get_or_insert_with(Network::detect);
+        network.detect_gateway();
+        network
+    }
+
+    fn resolve(&mut self, name: &HostPort) {
+        match start_lookup(name) {
+            Ok(operation) => self.operations.push(operation),
+            Err(_) => self.events.push(Event::Resolved(name.clone(), Vec::new())),
+        }
+    }
+
+    fn connect(&mut self, address: SocketAddr, target: Option<&str>) {
+        // With HTTP/1.0, the response is not chunked and ends with the connection.
+        let version = env!("CARGO_PKG_VERSION");
+        let request = target.map(|target| {
+            format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {USER_AGENT_PREFIX}{version}\r\n\r\n")
+        });
+        let started = self.now();
+        match start_connection(address) {
+            Ok(stream) => self.operations.push(Operation::Connecting { address, stream, request, started }),
+            Err(error) => self.events.push(Event::Finished(address, Err(error.kind().to_string()))),
+        }
+    }
+
+    fn multicast(&mut self) {
+        self.operations.extend(mdns::send_query().into_iter().map(Operation::Multicast));
+    }
+
+    fn wait(&mut self, deadline: Duration) -> (Duration, Vec<Event>) {
+        let mut events = std::mem::take(&mut self.events);
+        if events.is_empty() {
+            self.poll(deadline.saturating_sub(self.now()));
+        }
+        // Read the clock first and the sockets afterwards. Otherwise a node would appear to be late whenever this
+        // process is suspended between the two.
+        let now = self.now();
+        let ready = self.poll(Duration::ZERO);
+        for (operation, is_ready) in std::mem::take(&mut self.operations).into_iter().zip(ready) {
+            self.operations.extend(if is_ready { operation.advance(now, &mut events) } else { Some(operation) });
+        }
+        (now, events)
+    }
+}
+
+impl Operation {
+    fn descriptor(&self) -> PollFd<'_> {
+        match self {
+            Self::Lookup { done, .. } => PollFd::new(done, PollFlags::IN),
+            Self::Connecting { stream, .. } => PollFd::new(stream, PollFlags::OUT),
+            Self::Reading { stream, .. } => PollFd::new(stream, PollFlags::IN),
+            Self::Multicast(socket) => PollFd::new(socket, PollFlags::IN),
+        }
+    }
+
+    /// Continues an operation whose socket is ready. Returns the rest of the operation, unless it has ended.
+    fn advance(self, now: Duration, events: &mut Vec<Event>) -> Option<Self> {
+        match self {
+            Self::Lookup { name, thread, .. } => events.push(Event::Resolved(name, thread.join().unwrap_or_default())),
+            Self::Connecting { address, stream, request, started } => match send(&stream, request.as_deref()) {
+                Ok(()) => {
+                    events.extend(connected(address, &stream, Some(now.saturating_sub(started))));
+                    return request.map(|_| Self::Reading { address, stream, received: Vec::new() });
+                }
+                Err(error) => events.push(Event::Finished(address, Err(error.kind().to_string()))),
+            },
+            Self::Reading { address, stream, mut received } => {
+                let allowed = MAX_RESPONSE_BYTES + 1 - received.len();
+                let response = match (&stream).take(allowed as u64).read_to_end(&mut received) {
+                    Ok(_) => parse_response(&received).map_err(str::to_owned),
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                        return Some(Self::Reading { address, stream, received });
+                    }
+                    Err(error) => Err(error.kind().to_string()),
+                };
+                events.extend(connected(address, &stream, None));
+                events.push(Event::Finished(address, response));
+            }
+            Self::Multicast(socket) => {
+                events.extend(mdns::receive(&socket).into_iter().map(Event::Announced));
+                return Some(Self::Multicast(socket));
+            }
+        }
+        None
+    }
+}
+
+fn start_lookup(name: &HostPort) -> io::Result<Operation> {
+    let (done, running) = UnixStream::pair()?;
+    let query = (name.host.clone(), name.port);
+    let thread = thread::Builder::new().spawn(move || {
+        let _running = running;
+        query.to_socket_addrs().into_iter().flatten().take(MAX_ADDRESSES_PER_NAME).collect()
+    })?;
+    Ok(Operation::Lookup { name: name.clone(), done, thread })
+}
+
+fn start_connection(address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    match socket.connect(&address.into()) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
+        _ => Ok(socket.into()),
+    }
+}
+
+/// Checks that the connection is established, and sends the request, which fits into an empty socket buffer.
+fn send(mut stream: &TcpStream, request: Option<&str>) -> io::Result<()> {
+    match stream.take_error()? {
+        Some(error) => Err(error),
+        None => stream.write_all(request.unwrap_or_default().as_bytes()),
+    }
+}
+
+/// Describes an established connection. `measured` is the round trip to use if the kernel does not report one.
+fn connected(address: SocketAddr, stream: &TcpStream, measured: Option<Duration>) -> Option<Event> {
+    let (local, round_trip) = (stream.local_addr().ok()?.ip(), kernel_round_trip(stream).or(measured)?);
+    Some(Event::Connected(address, Connection { local, round_trip }))
+}
+
+/// Returns the connection's shortest round trip so far. Unlike a measurement by this process, it does not grow when the
+/// machine is busy.
+#[expect(unsafe_code, reason = "neither rustix nor socket2 can read TCP_INFO")]
+fn kernel_round_trip(stream: &TcpStream) -> Option<Duration> {
+    /// The position of `tcpi_min_rtt` in Linux's `struct tcp_info`, in 32-bit words. The C library omits the field.
+    const MIN_RTT: usize = 37;
+    let mut info = [0_u32; MIN_RTT + 1];
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    // SAFETY: The kernel writes at most `length` bytes to `info`, and any bytes are valid integers.
+    let status = unsafe {
+        libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, info.as_mut_ptr().cast(), &mut length)
+    };
+    let is_known = status == 0 && !matches!(info[MIN_RTT], 0 | u32::MAX);
+    is_known.then(|| Duration::from_micros(info[MIN_RTT].into()))
+}
+
+fn parse_response(bytes: &[u8]) -> Result<Response, &'static str> {
+    if bytes.len() > MAX_RESPONSE_BYTES {
+        return Err("the response is too large");
+    }
+    let status = bytes.strip_prefix(b"HTTP/1.").and_then(|rest| str::from_utf8(rest.get(2..5)?).ok()?.parse().ok());
+    let headers_end = bytes.windows(4).position(|window| window == b"\r\n\r\n");
+    let (status, headers_end) = status.zip(headers_end).ok_or("the response is not valid HTTP")?;
+    Ok(Response { status, body: bytes[headers_end + 4..].to_vec() })
+}

@@ -1,0 +1,106 @@
+//! Reads the settings that say which nodes this machine may use: a pinned site, or a fixed list.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use anyhow::{Context, bail};
+use imirror_common::site_key::SiteKey;
+
+use super::state::StateFiles;
+use super::transport::HostPort;
+
+const INSTALL_DIRECTORY: &str = "/usr/local/lib/imirror";
+/// The maximum number of bytes that are read from a settings file or a state file.
+const MAX_FILE_BYTES: u64 = 256 * 1024;
+/// The maximum number of nodes that are used from the file `site`.
+const MAX_SEEDS: usize = 8;
+
+/// Where the settings come from.
+#[derive(Debug, Clone)]
+pub enum Source {
+    /// The files that the setup script installs, and the machine's state file.
+    Installed,
+    /// A directory with the file `site`, or else `nodes`. The state file is kept there too.
+    Directory(PathBuf),
+    /// These nodes, as `HOST:PORT` in order of preference.
+    Fixed(Vec<String>),
+}
+
+pub(super) enum Settings {
+    Site(Pin, StateFiles),
+    Fixed(Vec<HostPort>),
+}
+
+/// The content of the file `site`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Pin {
+    pub(super) key: SiteKey,
+    /// The nodes that the administrator has named.
+    pub(super) seeds: Vec<HostPort>,
+}
+
+impl Source {
+    /// Returns [`Source::Installed`].
+    pub fn installed() -> Self {
+        Self::Installed
+    }
+
+    pub(super) fn read(&self) -> anyhow::Result<Settings> {
+        let (directory, state) = match self {
+            Self::Installed => (Path::new(INSTALL_DIRECTORY), StateFiles::installed()),
+            Self::Directory(directory) => (directory.as_path(), StateFiles::in_directory(directory)),
+            Self::Fixed(nodes) => return Ok(fixed_list(&nodes.join(" "))),
+        };
+        let (site, nodes) = (directory.join("site"), directory.join("nodes"));
+        match read_bounded(&site) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Ok(fixed_list(&read_bounded(&nodes).with_context(|| format!("cannot read {}", nodes.display()))?))
+            }
+            // A damaged pin never falls back to the fixed list, whose addresses are not authenticated.
+            text => {
+                let pin = text.map_err(anyhow::Error::from).and_then(|text| text.parse());
+                Ok(Settings::Site(pin.with_context(|| format!("cannot read {}", site.display()))?, state))
+            }
+        }
+    }
+}
+
+fn fixed_list(text: &str) -> Settings {
+    Settings::Fixed(text.split_whitespace().filter_map(|node| node.parse().ok()).collect())
+}
+
+pub(super) fn read_bounded(path: &Path) -> io::Result<String> {
+    io::read_to_string(File::open(path)?.take(MAX_FILE_BYTES))
+}
+
+impl FromStr for Pin {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let (mut key, mut seeds) = (None, Vec::new());
+        for (number, line) in (1..).zip(text.lines()) {
+            let line = line.split('#').next().unwrap_or_default().trim();
+            let place = || format!("line {number}");
+            match line.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
+                Some(("key", value)) => key = Some(value.parse().with_context(place)?),
+                Some(("node", value)) => seeds.push(value.parse().with_context(place)?),
+                None if !line.is_empty() => bail!("line {number}: expected NAME = VALUE"),
+                // Later versions may add settings.
+                _ => {}
+            }
+        }
+        seeds.truncate(MAX_SEEDS);
+        Ok(Self { key: key.context("the line `key = SITE_KEY` is missing. Run the setup command again")?, seeds })
+    }
+}
+
+impl fmt::Display for Pin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "# Written by imirror. This machine uses the nodes of the site that has this key.")?;
+        writeln!(f, "key = {}", self.key)?;
+        self.seeds.iter().try_for_each(|seed| writeln!(f, "node = {seed}"))
+    }
+}

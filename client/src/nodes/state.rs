@@ -1,0 +1,154 @@
+//! What this machine remembers about its site between runs. A missing, damaged or read-only state file only costs time,
+//! as long as a node is reachable at a pinned address or by mDNS.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, Permissions};
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{cmp, env};
+
+use imirror_common::site_key::SiteKey;
+use serde::{Deserialize, Serialize};
+
+use super::source::read_bounded;
+
+const FILE_NAME: &str = "state.json";
+const MAX_NODES: usize = 32;
+const MAX_FORMER_NODES: usize = 8;
+const MAX_NETWORKS: usize = 16;
+/// Round trips are stored as multiples of this step, so that the state on a LAN does not change at each run.
+const ROUND_TRIP_STEP_MICROS: u64 = 500;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct State {
+    /// The key in the file `site`. The state is discarded if the machine is set up for another key.
+    pinned_key: SiteKey,
+    /// The site's current key. It differs from the pinned key after the site's token has changed.
+    pub(super) key: SiteKey,
+    /// The nodes of the latest list, in the order in which they are asked.
+    pub(super) nodes: Vec<SocketAddr>,
+    /// Nodes that are no longer listed, most recent first. They may only have been down or cut off.
+    pub(super) former_nodes: Vec<SocketAddr>,
+    /// The pinned names and addresses that a node has listed as its own address. Unlike a forwarded port, such an
+    /// address is used only while it is listed.
+    pub(super) listed_seeds: BTreeSet<String>,
+    /// The networks that this machine has been on, most recent first.
+    networks: Vec<NetworkMemory>,
+}
+
+/// What happened on one network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NetworkMemory {
+    id: String,
+    /// The node that was chosen last.
+    pub(super) last_node: Option<SocketAddr>,
+    /// The Unix time of the last full wait, if no node has responded since then.
+    pub(super) unreachable_since: Option<u64>,
+    /// The shortest recent round trip to each node, in microseconds.
+    round_trips: BTreeMap<SocketAddr, u64>,
+}
+
+impl State {
+    pub(super) fn new(key: SiteKey) -> Self {
+        let (nodes, former_nodes, listed_seeds, networks) = Default::default();
+        Self { pinned_key: key, key, nodes, former_nodes, listed_seeds, networks }
+    }
+
+    pub(super) fn network(&self, id: &str) -> NetworkMemory {
+        let known = self.networks.iter().find(|network| network.id == id);
+        known.cloned().unwrap_or_else(|| NetworkMemory { id: id.to_owned(), ..NetworkMemory::default() })
+    }
+
+    pub(super) fn set_network(&mut self, mut network: NetworkMemory) {
+        network.round_trips.retain(|node, _| self.nodes.contains(node) || network.last_node == Some(*node));
+        self.networks.retain(|known| known.id != network.id);
+        self.networks.insert(0, network);
+        self.networks.truncate(MAX_NETWORKS);
+    }
+
+    pub(super) fn set_nodes(&mut self, mut nodes: Vec<SocketAddr>) {
+        nodes.truncate(MAX_NODES);
+        self.former_nodes.splice(..0, std::mem::replace(&mut self.nodes, nodes));
+        self.former_nodes.retain(|node| !self.nodes.contains(node));
+        self.former_nodes.truncate(MAX_FORMER_NODES);
+    }
+}
+
+impl NetworkMemory {
+    pub(super) fn round_trip(&self, node: SocketAddr) -> Option<Duration> {
+        self.round_trips.get(&node).copied().map(Duration::from_micros)
+    }
+
+    pub(super) fn shortest_round_trip(&self) -> Option<Duration> {
+        self.round_trips.values().min().copied().map(Duration::from_micros)
+    }
+
+    /// Returns the distance to a node: the shortest round trip that was seen recently, which ignores the jitter of a
+    /// wireless network. Each longer measurement raises it a little, so that it follows a lasting change.
+    pub(super) fn distance(&self, node: SocketAddr, measured: Duration) -> Duration {
+        let measured = u64::try_from(measured.as_micros()).unwrap_or(u64::MAX);
+        let raised = |known: &u64| known.saturating_add(cmp::max(known / 4, ROUND_TRIP_STEP_MICROS));
+        let micros = cmp::min(measured, self.round_trips.get(&node).map_or(u64::MAX, raised));
+        Duration::from_micros(micros - micros % ROUND_TRIP_STEP_MICROS)
+    }
+
+    pub(super) fn record_round_trip(&mut self, node: SocketAddr, measured: Duration) {
+        let micros = u64::try_from(self.distance(node, measured).as_micros()).unwrap_or(u64::MAX);
+        self.round_trips.insert(node, micros);
+    }
+}
+
+/// The directories that can hold the state file, in order of preference.
+pub(super) struct StateFiles(Vec<PathBuf>);
+
+impl StateFiles {
+    pub(super) fn installed() -> Self {
+        let mut directories = vec![PathBuf::from("/var/lib/imirror-client"), PathBuf::from("/run/imirror-client")];
+        // Under sudo, these variables can name another user's directories, which root must not trust.
+        if !rustix::process::geteuid().is_root() {
+            directories.extend(env::var_os("STATE_DIRECTORY").map(PathBuf::from));
+            directories.extend(env::var_os("XDG_RUNTIME_DIR").map(|path| Path::new(&path).join("imirror-client")));
+        }
+        Self(directories)
+    }
+
+    pub(super) fn in_directory(directory: &Path) -> Self {
+        Self(vec![directory.to_owned()])
+    }
+
+    /// Returns the most recently written state for `pinned_key`, or else an empty state.
+    pub(super) fn load(&self, pinned_key: SiteKey) -> State {
+        let read = |directory: &PathBuf| {
+            let path = directory.join(FILE_NAME);
+            let modified = fs::metadata(&path).ok().filter(fs::Metadata::is_file)?.modified().ok()?;
+            let state: State = serde_json::from_str(&read_bounded(&path).ok()?).ok()?;
+            (state.pinned_key == pinned_key).then_some((modified, state))
+        };
+        let newest = self.0.iter().filter_map(read).max_by_key(|(modified, _)| *modified);
+        newest.map_or_else(|| State::new(pinned_key), |(_, state)| state)
+    }
+
+    /// Replaces the state in the first writable directory, if there is one. Concurrent runs need no lock, because each
+    /// replaces the whole file atomically. With `sync`, the new state survives a power failure.
+    pub(super) fn save(&self, state: &State, sync: bool) {
+        let _ = self.0.iter().any(|directory| write(directory, state, sync).is_ok());
+    }
+}
+
+fn write(directory: &Path, state: &State, sync: bool) -> io::Result<()> {
+    if DirBuilder::new().mode(0o755).create(directory).is_ok() {
+        // Other users read the state too, whatever the umask of this process is.
+        fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+    }
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    file.write_all(&serde_json::to_vec_pretty(state)?)?;
+    file.as_file().set_permissions(Permissions::from_mode(0o644))?;
+    if sync {
+        file.as_file().sync_all()?;
+    }
+    file.persist(directory.join(FILE_NAME))?;
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The keys with which this node signs the node list for clients.
+//!
+//! The site key is derived from the token, so all nodes have the same one. A node also keeps the keys of its earlier
+//! tokens. It proves the new key to a client that has pinned an earlier one, and the client then adopts the new key.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use imirror_common::site_key::{SigningKey, SiteKey};
+use imirror_protocol::token::Token;
+
+use super::identity::write_private;
+
+/// The maximum number of keys that are kept, including the current one.
+const MAX_KEYS: usize = 8;
+
+type Seed = [u8; 32];
+
+/// The current site key and the former ones.
+pub struct SiteKeys {
+    pub current: SigningKey,
+    former: Vec<SigningKey>,
+}
+
+impl SiteKeys {
+    /// Returns the key of `token`, without any former keys.
+    pub fn of(token: &Token) -> Self {
+        Self { current: SigningKey::from_seed(&token.site_key_seed()), former: Vec::new() }
+    }
+
+    /// Loads the former keys from `state_dir`, and saves the key of `token` there. The key is saved while it is current,
+    /// because the token can also change in the configuration or the environment.
+    pub fn load(state_dir: &Path, token: &Token) -> Self {
+        let (path, current) = (file(state_dir), token.site_key_seed());
+        let saved = read_seeds(&path);
+        let former = saved.iter().copied().filter(|seed| *seed != current);
+        let seeds: Vec<Seed> = [current].into_iter().chain(former).take(MAX_KEYS).collect();
+        if seeds != saved
+            && let Err(error) = write_private(&path, seeds.as_flattened())
+        {
+            tracing::warn!("cannot write {}: {error}; clients will not follow a change of the token", path.display());
+        }
+        Self { former: seeds[1..].iter().map(SigningKey::from_seed).collect(), ..Self::of(token) }
+    }
+
+    /// Returns the former key with this public key, if this node has it.
+    pub fn former(&self, key: SiteKey) -> Option<&SigningKey> {
+        self.former.iter().find(|former| former.public_key() == key)
+    }
+}
+
+/// Returns the public key that the clients of this token's site pin.
+pub fn site_key(token: &Token) -> SiteKey {
+    SiteKeys::of(token).current.public_key()
+}
+
+/// Deletes all keys except that of `token` from `state_dir`, and returns their number. A running node keeps them until
+/// it restarts.
+///
+/// # Errors
+///
+/// Fails if the file cannot be written.
+pub fn drop_former_keys(state_dir: &Path, token: &Token) -> io::Result<usize> {
+    let (path, current) = (file(state_dir), token.site_key_seed());
+    let dropped = read_seeds(&path).iter().filter(|seed| **seed != current).count();
+    write_private(&path, &current).map(|()| dropped)
+}
+
+/// Returns the path of the file with the keys' seeds, newest first.
+fn file(state_dir: &Path) -> PathBuf {
+    state_dir.join("site.keys")
+}
+
+fn read_seeds(path: &Path) -> Vec<Seed> {
+    std::fs::read(path).unwrap_or_default().as_chunks().0.to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(n: u8) -> Token {
+        Token::from_entropy([n; 20])
+    }
+
+    #[test]
+    fn keys_of_recent_tokens_are_kept_until_they_are_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let former = |current: u8| {
+            let keys = SiteKeys::load(dir.path(), &token(current));
+            assert_eq!(keys.current.public_key(), site_key(&token(current)));
+            (1..20).filter(|n| keys.former(site_key(&token(*n))).is_some()).collect::<Vec<u8>>()
+        };
+        assert_eq!((former(1), former(2), former(2), former(1)), (vec![], vec![1], vec![1], vec![2]));
+        (3..12).for_each(|n| drop(former(n)));
+        assert_eq!(former(12), [5, 6, 7, 8, 9, 10, 11]);
+        assert_eq!(drop_former_keys(dir.path(), &token(12)).unwrap(), MAX_KEYS - 1);
+        assert!(former(12).is_empty());
+    }
+}

@@ -1,0 +1,116 @@
+//! Builds the signed node list, with which clients follow the site. `imirror_common::node_list` defines the format.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use imirror_common::node_list::{ListRequest, ListedNode, MAX_NODES, NodeList};
+use ipnet::IpNet;
+
+use super::Requester;
+use super::render::reachable_address;
+use crate::fault::Fault;
+use crate::server::pages::Operations;
+
+/// The nodes that clients may use.
+#[derive(Debug, Default)]
+pub struct SiteNodes {
+    /// The ID of this node, which is missing from `nodes` while it is draining.
+    pub own_id: String,
+    /// The nodes, ordered by ID.
+    pub nodes: Vec<SiteNode>,
+}
+
+/// A [`ListedNode`] before its address has been chosen for a client.
+#[derive(Debug)]
+pub struct SiteNode {
+    pub id: String,
+    pub name: String,
+    /// The addresses at which the node serves clients, best first.
+    pub addresses: Vec<SocketAddr>,
+    pub zone: String,
+    pub weight: u32,
+    pub signs: bool,
+}
+
+/// Returns the body of the response to a request with this query string.
+pub(super) fn render(query: &str, requester: &Requester<'_>, operations: &dyn Operations) -> Result<String, Fault> {
+    let request = ListRequest::parse(query).ok_or_else(|| Fault::bad_request("the nonce or the key is malformed"))?;
+    let (site, keys) = (operations.site_nodes(), operations.site_keys());
+    let (signer, client) = (site.own_id.clone(), requester.address);
+    let nodes = listed_nodes(site, requester.local, client);
+    let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, nodes };
+    Ok(list.sign(&keys.current, request.key.and_then(|key| keys.former(key))))
+}
+
+/// Returns the entries for a client that has connected to `local`. This node is listed at that address and not at the
+/// one in the `Host` header, which a stranger who relays the request could choose.
+fn listed_nodes(site: SiteNodes, local: Option<SocketAddr>, client: IpAddr) -> Vec<ListedNode> {
+    let own_address = local.map(|local| SocketAddr::new(local.ip().to_canonical(), local.port()));
+    let listed = |SiteNode { id, name, addresses, zone, weight, signs }| {
+        let address = if id == site.own_id { own_address } else { best_address(&addresses, client) };
+        Some(ListedNode { id, name, address: address?, zone, weight, signs })
+    };
+    limit(site.nodes.into_iter().filter_map(listed).collect(), &site.own_id)
+}
+
+/// Returns the first address that the client can reach, preferring one that is likely to be in the client's subnet.
+fn best_address(addresses: &[SocketAddr], client: IpAddr) -> Option<SocketAddr> {
+    let subnet = IpNet::new(client, if client.is_ipv4() { 24 } else { 64 }).ok()?;
+    let reachable = addresses.iter().filter_map(|address| reachable_address(*address, client));
+    reachable.min_by_key(|address| (!subnet.contains(&address.ip()), address.is_ipv4() != client.is_ipv4()))
+}
+
+/// Shortens the list of a very large site. A client chooses from the list of a node in its own zone, so it needs this
+/// node's zone in full, but only a few nodes of every other zone to measure its distance.
+fn limit(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
+    if nodes.len() <= MAX_NODES {
+        return nodes;
+    }
+    let own_zone = nodes.iter().find(|node| node.id == own_id).map(|node| node.zone.clone());
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    let rank = |node: ListedNode| {
+        let place = counts.entry(node.zone.clone()).or_default();
+        *place += 1;
+        let is_first = *place == 1;
+        ((node.id != own_id, !is_first, Some(&node.zone) != own_zone.as_ref(), *place), node)
+    };
+    let mut ranked: Vec<_> = nodes.into_iter().map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    let mut nodes: Vec<ListedNode> = ranked.into_iter().take(MAX_NODES).map(|(_, node)| node).collect();
+    nodes.sort_by(|one, other| one.id.cmp(&other.id));
+    nodes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(number: usize, addresses: &[&str]) -> SiteNode {
+        let (id, addresses) = (format!("{number:04}"), addresses.iter().map(|it| it.parse().unwrap()).collect());
+        SiteNode { name: id.clone(), id, addresses, zone: (number % 20).to_string(), weight: 1, signs: true }
+    }
+
+    fn listed(own: usize, nodes: Vec<SiteNode>) -> Vec<ListedNode> {
+        let local = "[::ffff:192.0.2.1]:3142".parse().ok();
+        listed_nodes(SiteNodes { own_id: format!("{own:04}"), nodes }, local, "192.0.2.9".parse().unwrap())
+    }
+
+    #[test]
+    fn each_node_is_listed_at_an_address_that_suits_the_client() {
+        let nodes = vec![
+            node(1, &["198.51.100.1:3142"]),
+            node(2, &["[2001:db8::2]:3142", "198.51.100.2:3142", "192.0.2.2:3142"]),
+            node(3, &["127.0.0.1:3142", "[2001:db8::3]:3142"]),
+        ];
+        let addresses: Vec<String> = listed(1, nodes).iter().map(|node| node.address.to_string()).collect();
+        assert_eq!(addresses, ["192.0.2.1:3142", "192.0.2.2:3142"]);
+    }
+
+    #[test]
+    fn list_of_a_large_site_has_the_own_zone_in_full_and_some_of_every_other_zone() {
+        let nodes = listed(987, (0..1000).map(|number| node(number, &["192.0.2.2:3142"])).collect());
+        let count = |zone: usize| nodes.iter().filter(|node| node.zone == zone.to_string()).count();
+        assert_eq!((nodes.len(), count(7)), (MAX_NODES, 50));
+        assert!((0..20).all(|zone| count(zone) >= 10));
+    }
+}

@@ -1,0 +1,218 @@
+//! The signed list of a site's nodes, which a node serves at `/-/nodes?nonce=NONCE&key=KEY`.
+//!
+//! The first line of the body is a [`NodeList`] in JSON. Each further line is a signature of that line: one by the
+//! site's current key, and one by the former key that the client has requested, if the node has that key. The client's
+//! nonce makes the list valid for one run only, so neither side needs a correct clock. Later versions may add fields.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::site_key::{SigningKey, SiteKey};
+
+/// The path at which nodes serve the list.
+pub const PATH: &str = "/-/nodes";
+/// The start of the `User-Agent` header of the client program. Its version follows.
+pub const USER_AGENT_PREFIX: &str = "imirror-client/";
+/// The maximum number of nodes in a list.
+pub const MAX_NODES: usize = 256;
+/// The maximum size of a signed list, in bytes.
+pub const MAX_BYTES: usize = 128 * 1024;
+
+const MAX_NONCE_BYTES: usize = 64;
+const MAX_SIGNATURES: usize = 2;
+/// Precedes the signed bytes, so that a signature is not valid for any other purpose.
+const SIGNATURE_CONTEXT: &str = "imirror node list 1\n";
+
+/// The query string of a request for the list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListRequest {
+    /// A random string that the list repeats.
+    pub nonce: String,
+    /// The key that the client trusts, unless the client is being set up.
+    pub key: Option<SiteKey>,
+}
+
+/// One node's view of the nodes that clients may use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeList {
+    /// The nonce of the request.
+    pub nonce: String,
+    /// The site's current key.
+    pub key: SiteKey,
+    /// The ID of the node that signed the list. A node that is draining does not list itself.
+    pub signer: String,
+    /// The client's address as the node sees it, which differs from the client's own address behind NAT.
+    pub client: IpAddr,
+    /// The nodes that are up, ordered by ID.
+    pub nodes: Vec<ListedNode>,
+}
+
+/// A node in a [`NodeList`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedNode {
+    pub id: String,
+    pub name: String,
+    /// The address at which the node serves clients.
+    pub address: SocketAddr,
+    /// A label that nodes near each other share.
+    pub zone: String,
+    /// The node's share of its zone's clients, relative to the other nodes' weights.
+    pub weight: u32,
+    /// False for a node of an earlier version, which does not serve this list.
+    pub signs: bool,
+}
+
+/// The reason why a response is not a valid list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidList {
+    #[error("the response is not a node list")]
+    Malformed,
+    #[error("the node list is too large")]
+    TooLarge,
+    #[error("the node list was signed for another request")]
+    Replayed,
+    #[error("the signature of the node list is not valid")]
+    Forged,
+}
+
+/// A list that responds to this request, and is signed by the key that it names. That key can be another site's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VerifiedList {
+    pub list: NodeList,
+    /// Whether the requested key has signed the list too, as the site's current key or as a former one.
+    pub is_trusted: bool,
+}
+
+impl ListRequest {
+    /// Returns the path and query string of the request.
+    pub fn target(&self) -> String {
+        let key = self.key.map(|key| format!("&key={key}")).unwrap_or_default();
+        format!("{PATH}?nonce={}{key}", self.nonce)
+    }
+
+    /// Parses a query string, ignoring unknown parameters. Returns `None` if the nonce or the key is not valid.
+    pub fn parse(query: &str) -> Option<Self> {
+        let parameter = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+        let nonce = parameter("nonce").unwrap_or_default();
+        let key = parameter("key").map(str::parse).transpose().ok()?;
+        let is_plain = nonce.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        (is_plain && nonce.len() <= MAX_NONCE_BYTES).then(|| Self { nonce: nonce.to_owned(), key })
+    }
+
+    /// Parses and verifies the body of a response to this request.
+    ///
+    /// # Errors
+    ///
+    /// See [`InvalidList`].
+    pub fn verify(&self, body: &[u8]) -> Result<VerifiedList, InvalidList> {
+        if body.len() > MAX_BYTES {
+            return Err(InvalidList::TooLarge);
+        }
+        let text = str::from_utf8(body).map_err(|_| InvalidList::Malformed)?;
+        let (json, signatures) = text.split_once('\n').ok_or(InvalidList::Malformed)?;
+        let list: NodeList = serde_json::from_str(json).map_err(|_| InvalidList::Malformed)?;
+        let message = signed_message(json);
+        let is_signed_by =
+            |key: SiteKey| signatures.lines().take(MAX_SIGNATURES).any(|line| key.verifies(&message, line));
+        if list.nodes.len() > MAX_NODES {
+            Err(InvalidList::TooLarge)
+        } else if list.nonce != self.nonce {
+            Err(InvalidList::Replayed)
+        } else if !is_signed_by(list.key) {
+            Err(InvalidList::Forged)
+        } else {
+            let is_trusted = self.key.is_some_and(|key| key == list.key || is_signed_by(key));
+            Ok(VerifiedList { list, is_trusted })
+        }
+    }
+}
+
+impl NodeList {
+    /// Returns the body of the response, signed with the site's current key and optionally with a former one.
+    pub fn sign(&self, current: &SigningKey, former: Option<&SigningKey>) -> String {
+        // Serialising these types cannot fail.
+        let json = serde_json::to_string(self).unwrap_or_default();
+        let message = signed_message(&json);
+        let signatures = [current].into_iter().chain(former).map(|key| key.sign(&message));
+        [json].into_iter().chain(signatures).map(|line| line + "\n").collect()
+    }
+
+    /// Returns the entry of the node that signed the list.
+    pub fn signer_entry(&self) -> Option<&ListedNode> {
+        self.nodes.iter().find(|node| node.id == self.signer)
+    }
+}
+
+fn signed_message(json: &str) -> Vec<u8> {
+    [SIGNATURE_CONTEXT, json].concat().into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(seed: u8) -> SigningKey {
+        SigningKey::from_seed(&[seed; 32])
+    }
+
+    fn request(seed: u8) -> ListRequest {
+        ListRequest { nonce: "n-1".into(), key: Some(key(seed).public_key()) }
+    }
+
+    fn list(seed: u8, nodes: usize) -> NodeList {
+        let address = "192.0.2.1:3142".parse().unwrap();
+        let node =
+            ListedNode { id: "a".into(), name: "one".into(), address, zone: "z".into(), weight: 1000, signs: true };
+        let (key, client) = (key(seed).public_key(), "192.0.2.9".parse().unwrap());
+        NodeList { nonce: "n-1".into(), key, signer: "a".into(), client, nodes: vec![node; nodes] }
+    }
+
+    #[test]
+    fn list_is_trusted_only_if_the_requested_key_has_signed_it() {
+        let body = list(1, 1).sign(&key(1), Some(&key(2)));
+        let verified = |seed| request(seed).verify(body.as_bytes()).unwrap();
+        assert_eq!(verified(1).list, list(1, 1));
+        assert_eq!([1, 2, 3].map(|seed| verified(seed).is_trusted), [true, true, false]);
+    }
+
+    #[test]
+    fn forged_replayed_and_huge_lists_are_rejected() {
+        let verify = |body: String| request(1).verify(body.as_bytes());
+        assert_eq!(verify(list(1, 1).sign(&key(2), None)), Err(InvalidList::Forged));
+        assert_eq!(verify(list(1, 1).sign(&key(1), None).replace("2.1:", "2.7:")), Err(InvalidList::Forged));
+        let earlier = NodeList { nonce: "n-0".into(), ..list(1, 1) };
+        assert_eq!(verify(earlier.sign(&key(1), None)), Err(InvalidList::Replayed));
+        assert_eq!(verify(list(1, MAX_NODES + 1).sign(&key(1), None)), Err(InvalidList::TooLarge));
+        assert_eq!(verify(" ".repeat(MAX_BYTES + 1)), Err(InvalidList::TooLarge));
+    }
+
+    #[test]
+    fn truncated_list_is_rejected() {
+        let body = list(1, 1).sign(&key(1), None);
+        for length in 0..body.trim_end().len() {
+            assert!(request(1).verify(&body.as_bytes()[..length]).is_err(), "{length}");
+        }
+    }
+
+    #[test]
+    fn list_of_a_later_version_with_more_fields_is_accepted() {
+        let json = format!(
+            r#"{{"nonce":"n-1","key":"{}","signer":"a","client":"192.0.2.9","new":1,"nodes":[{}]}}"#,
+            key(1).public_key(),
+            r#"{"id":"a","name":"one","address":"192.0.2.1:3142","zone":"z","weight":1000,"signs":true,"new":2}"#
+        );
+        let body = format!("{json}\n{}\n", key(1).sign(format!("imirror node list 1\n{json}").as_bytes()));
+        assert_eq!(request(1).verify(body.as_bytes()).unwrap().list, list(1, 1));
+    }
+
+    #[test]
+    fn request_round_trips_and_invalid_parameters_are_rejected() {
+        let target = request(1).target();
+        assert_eq!(ListRequest::parse(target.split_once('?').unwrap().1), Some(request(1)));
+        assert_eq!(ListRequest::parse("other=1"), Some(ListRequest { nonce: String::new(), key: None }));
+        for query in ["nonce=a%0a", "nonce=a&key=b", &format!("nonce={}", "a".repeat(MAX_NONCE_BYTES + 1))] {
+            assert_eq!(ListRequest::parse(query), None, "{query}");
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The Ed25519 key with which the nodes of a site identify themselves to clients.
+
+use std::fmt;
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use serde::{Deserialize, Serialize};
+
+/// Distinguishes a site key from a site token, and keeps the text from starting with a dash.
+const PREFIX: &str = "imk_";
+
+/// A site's public key, which clients pin. It is not a secret. Its text form is one word of `[A-Za-z0-9_-]`.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct SiteKey([u8; 32]);
+
+/// The error for a string that is not a site key. It omits the string, which could be a token given by mistake.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a site key has 47 characters and begins with {PREFIX}. `imirror site show` on a node prints it")]
+pub struct InvalidSiteKey;
+
+/// The private half of a [`SiteKey`]. Only nodes have it.
+pub struct SigningKey(Ed25519KeyPair);
+
+impl SiteKey {
+    /// Returns whether `signature`, as returned by [`SigningKey::sign`], is this key's signature of `message`.
+    pub(crate) fn verifies(&self, message: &[u8], signature: &str) -> bool {
+        let key = UnparsedPublicKey::new(&ED25519, &self.0);
+        URL_SAFE_NO_PAD.decode(signature).is_ok_and(|signature| key.verify(message, &signature).is_ok())
+    }
+}
+
+impl SigningKey {
+    /// Derives a key from a secret seed.
+    pub fn from_seed(seed: &[u8; 32]) -> Self {
+        match Ed25519KeyPair::from_seed_unchecked(seed) {
+            Ok(pair) => Self(pair),
+            Err(_) => unreachable!("any 32 bytes are a valid Ed25519 seed"),
+        }
+    }
+
+    /// Returns the key that clients pin.
+    pub fn public_key(&self) -> SiteKey {
+        let mut key = [0; 32];
+        key.copy_from_slice(self.0.public_key().as_ref());
+        SiteKey(key)
+    }
+
+    /// Returns the signature of `message` in URL-safe base64.
+    pub(crate) fn sign(&self, message: &[u8]) -> String {
+        URL_SAFE_NO_PAD.encode(self.0.sign(message))
+    }
+}
+
+impl FromStr for SiteKey {
+    type Err = InvalidSiteKey;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSiteKey> {
+        let bytes = text.strip_prefix(PREFIX).and_then(|encoded| URL_SAFE_NO_PAD.decode(encoded).ok());
+        bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(InvalidSiteKey)
+    }
+}
+
+impl TryFrom<String> for SiteKey {
+    type Error = InvalidSiteKey;
+
+    fn try_from(text: String) -> Result<Self, InvalidSiteKey> {
+        text.parse()
+    }
+}
+
+impl From<SiteKey> for String {
+    fn from(key: SiteKey) -> Self {
+        key.to_string()
+    }
+}
+
+impl fmt::Display for SiteKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(self.0))
+    }
+}
+
+impl fmt::Debug for SiteKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_round_trips_through_text_and_other_text_is_rejected() {
+        let key = SigningKey::from_seed(&[1; 32]).public_key();
+        let text = key.to_string();
+        assert_eq!((text.len(), text.parse()), (47, Ok(key)));
+        for wrong in ["", PREFIX, &text[..46], &text[PREFIX.len()..], &format!("{text}AAAA")] {
+            assert_eq!(wrong.parse::<SiteKey>(), Err(InvalidSiteKey), "{wrong}");
+        }
+    }
+}
